@@ -43,7 +43,7 @@ async def load_table(cluster: Cluster, stream: str, end: int) -> None:
 
 
 async def update_table(cluster: Cluster, stream: str) -> None:
-    async with cluster.ns.open_writer(stream) as writer:
+    async with cluster.ns.open_writer(stream, encoded=True) as writer:
         await writer.append_many(encode_keyed(b"new", key) for key in (b"customer-0", b"counter-1", b"counter-2"))
 
 

@@ -29,7 +29,7 @@ READS = 15
 
 
 async def write_segment(namespace: Namespace, name: str, keys: Sequence[int], value: bytes) -> None:
-    async with namespace.open_writer(name) as writer:
+    async with namespace.open_writer(name, encoded=True) as writer:
         await writer.append_many(encode_keyed(value, b"key-%012d" % key) for key in keys)
 
 

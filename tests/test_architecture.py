@@ -94,7 +94,6 @@ PRIVATE_USES_ALLOWED = {
     # The commands and restores need operations that streams and topics do not offer to applications.
     "namespace/tools/management.py": "_delete _for_query",
     "namespace/tools/outline.py": "_newest",
-    "namespace/tools/policy_changes.py": "_set_policy",
     "restoring/removal.py": "_below",
     "restoring/topics.py": "_changes _register",
     # This one is PySpark's; `metadata` happens to use the name too.

@@ -95,7 +95,7 @@ def _discarding(cluster: Cluster) -> Iterator[Cluster]:
         async with bookkeeper.connect(cluster.uri) as client:
             found = {ledger async for ledger in client.list_ledgers()}
             if keep is not None:
-                await gather_bounded(client.delete_ledger, found - keep, 100)
+                await gather_bounded(lambda each: client.delete_ledger(each, ignore_stream=True), found - keep, 100)
             return found
 
     before, most = asyncio.run(ledgers()), cluster.log_bytes() + 2 * LOG_BYTES * len(cluster.bookies)

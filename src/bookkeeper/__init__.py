@@ -147,7 +147,11 @@ if TYPE_CHECKING:
     from .streams.reading.starts import EARLIEST as EARLIEST, LATEST as LATEST, SequenceId as SequenceId, TxId as TxId
     from .streams.reading.subscriptions import Subscriptions as Subscriptions
     from .streams.reading.verify import CheckedSegment as CheckedSegment
-    from .streams.retention.choice import RetentionMode as RetentionMode, RetentionPolicy as RetentionPolicy
+    from .streams.retention.choice import (
+        OffloadedFiles as OffloadedFiles,
+        RetentionMode as RetentionMode,
+        RetentionPolicy as RetentionPolicy,
+    )
     from .streams.retention.policies import StreamPolicy as StreamPolicy
     from .streams.retention.truncation import Retained as Retained
     from .streams.rows.schema import StreamSchema as StreamSchema
@@ -236,7 +240,7 @@ _LAZY = {
     "streams.reading.starts": "EARLIEST LATEST SequenceId TxId",
     "streams.reading.subscriptions": "Subscriptions",
     "streams.reading.verify": "CheckedSegment",
-    "streams.retention.choice": "RetentionMode RetentionPolicy",
+    "streams.retention.choice": "OffloadedFiles RetentionMode RetentionPolicy",
     "streams.retention.policies": "StreamPolicy",
     "streams.retention.truncation": "Retained",
     "streams.rows.schema": "StreamSchema",

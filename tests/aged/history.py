@@ -69,6 +69,7 @@ def build(age, archive):
         cluster.run(_fill(cluster, age, start_ms))
         with mock.patch("os.fsync"):
             cluster.offload("archive/0", archive, keep=ROLLS_PER_DAY * age.rolled, delete=True, apply=True)
+            cluster.run(cluster.ns.update_policy("archive/0", offloaded_files="keep"))
         cluster.run(_use_broker(cluster))
         cluster.run(cluster.ns.compact("table/0", force=True))
         cluster.run(cluster.ns.compact("spark"))
@@ -117,7 +118,9 @@ async def publish_batch(ns, name, epoch):
     """Publish one record in the steps that a sink takes. The sink is named after the stream."""
     staging = await ns.stage(name, epoch)
     async with await staging.open_segment(name) as segment:
-        await segment.append_batch([encode_keyed(direct.ROW, b"key") if name in PARTITIONS else direct.ROW])
+        await segment.append_batch(
+            [encode_keyed(direct.ROW, b"key") if name in PARTITIONS else direct.ROW], encoded=True
+        )
         drafts = {name: [await segment.finish()]}
     return await ns.publish_segments(drafts, PublishKey(name, epoch), staging=staging)
 

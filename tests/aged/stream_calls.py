@@ -13,7 +13,7 @@ from bookkeeper.spark.streaming.stream_options import StreamOptions
 from bookkeeper.spark.streaming.stream_planner import StreamPlanner
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.errors import SchemaError
-from bookkeeper.streams.formats.keyed import encode_keyed
+from bookkeeper.streams.formats.keyed import KeyedRecord
 from bookkeeper.streams.reading.starts import SequenceId, TxId
 from bookkeeper.streams.stream import Stream
 from tests.support.fake_bookie import SILENT
@@ -22,7 +22,7 @@ from .cluster import SPARK_URI
 from .history import IN_LEDGERS, PARTITIONS, SINKS, STREAMS, publish_batch
 from .rows import CLUSTER, Grows, Row
 
-RECORD = encode_keyed(b"value", b"key")
+RECORD = KeyedRecord(b"value", b"key").encode()
 DECADE = RetentionPolicy(RetentionMode.AUTO, max_age=3650 * 86_400)
 
 LISTS = Grows("its result lists every segment")
@@ -162,6 +162,10 @@ async def use_subscriptions(ns, name, at):
     await subscriptions.delete("new")
 
 
+async def remove_archive(ns, *_):
+    await ns.remove_archive((await ns.archives())[0])
+
+
 NAMESPACE_ROWS = [
     call("close", lambda ns, *_: ns.close(), streams=CLUSTER),
     call("create", lambda ns, *_: ns.create("new"), streams=CLUSTER),
@@ -170,6 +174,10 @@ NAMESPACE_ROWS = [
     call("unbind", lambda ns, *_: ns.unbind(force=True), streams=CLUSTER),
     *(by_name(method) for method in ("exists", "policy", "codec", "schema", "first", "last", "seal")),
     call("set_policy", lambda ns, name, _: ns.set_policy(StreamPolicy(retention=DECADE), name), streams=SINKS),
+    call("update_policy", lambda ns, name, _: ns.update_policy(name, retention=DECADE), streams=SINKS),
+    call("archives", lambda ns, *_: ns.archives(), streams=CLUSTER),
+    call("add_archive", lambda ns, *_: ns.add_archive("/other"), streams=CLUSTER),
+    call("remove_archive", remove_archive, streams=CLUSTER),
     call("add_columns", add_columns),
     by_name("info", grows=LISTS),
     call("segment_store", load_segments, grows=Grows(LISTS.why, only=IN_LEDGERS)),

@@ -143,7 +143,7 @@ def test_doctor_reports_a_lost_segment_and_then_the_groups_past_the_end():
         fall_behind(cluster, "t").close()
         assert not {"segment-ledger-missing", "consumer-past-end"} & findings(uri).keys()
         with bookkeeper.sync.connect(uri) as bk, bookkeeper.sync.open_namespace("/streams", client=bk) as ns:
-            bk.delete_ledger(ns.info("t/0").segments[-1].ledger_id)
+            bk.delete_ledger(ns.info("t/0").segments[-1].ledger_id, ignore_stream=True)
             assert [each.unreadable for each in ns.groups.list()] == [(("t", 0),)]
             for ask in (lambda: ns.topics.info("t"), lambda: list(ns.topics.read("t"))):
                 with pytest.raises(bookkeeper.NoSuchLedgerError, match=r"offsets of t/0: .*doctor"):

@@ -174,7 +174,7 @@ async def test_an_empty_segment_is_removed_and_its_number_reused(stage: Stage, d
     left = (await one.info("a")).segments[-1]
     assert (left.number, left.completed) == (2, False)
     if deleted:
-        await stage.client.delete_ledger(left.ledger_id)
+        await stage.client.delete_ledger(left.ledger_id, ignore_stream=True)
         with pytest.raises(StreamStateError, match="--drop-missing"):
             await one.open_writer("a")
         assert (await one.info("a")).segments[-1] == left
@@ -252,7 +252,7 @@ async def test_a_lost_ledger_before_segments_with_records_is_not_passed_over(sta
         await writer.append(b"1", txid=1)
         assert first is not None
         await first.abandon()
-        await stage.client.delete_ledger(lost.ledger_id)
+        await stage.client.delete_ledger(lost.ledger_id, ignore_stream=True)
         await writer.abort()
     with pytest.raises(StreamStateError, match="lost"):
         await one.recover("a", drop_missing=True)
@@ -419,7 +419,7 @@ async def test_a_stream_of_20000_segments_opens_and_renames(stage: Stage) -> Non
     namespace = await stage.open()
     await namespace.create("old")
     await add_segments(namespace, "old", 20_000)
-    await namespace.rename("old", "a")
+    await namespace.rename("old", "a", reuse_name=True)
     (position,) = await write(namespace, 7, 1)
     assert (position.segment, await namespace.count("a"), await read(namespace, position)) == (20_001, 20_001, [7])
 

@@ -202,7 +202,11 @@ def test_python_and_the_command_refuse_a_mistake_alike_unless_it_is_confirmed(si
 @pytest.mark.parametrize(
     ("line", "python", "warning"),
     [
-        ("stream policy {}/0 --max-age 0", policy(retention=RetentionPolicy(RetentionMode.AUTO, 0)), "expire at once"),
+        (
+            "stream policy {}/0 --max-age 0 --retention auto",
+            policy(retention=RetentionPolicy(RetentionMode.AUTO, 0)),
+            "expire at once",
+        ),
         (
             "topic alter {} --config max.message.bytes=9000000",
             lambda ns, t: ns.topics.alter(t, configs={"max.message.bytes": 9000000}),
@@ -216,11 +220,11 @@ def test_python_and_the_command_warn_alike(site, caplog, line, python, warning):
         assert (caplog.text.count(warning), site.ns.codec(f"{topic}/0")) == (1, Codec.KV1)
 
 
-def test_only_the_command_infers_automatic_retention(site):
+def test_a_limit_needs_a_mode_in_a_policy_but_not_in_the_command(site):
     topic = site.new_topic()
-    with pytest.warns(UserWarning, match="deletes nothing"):
+    with pytest.raises(BookKeeperError, match="needs a mode"):
         policy(retention=RetentionPolicy(max_age=60))(site.ns, topic)
-    assert site.ns.policy(f"{topic}/0").retention.mode is RetentionMode.NONE
+    assert site.ns.policy(f"{topic}/0").retention is None
     site.run(f"stream policy {topic}/0 --max-age 60")
     assert site.ns.policy(f"{topic}/0").retention.mode is RetentionMode.AUTO
 

@@ -109,7 +109,7 @@ async def alternate(ns, old, settings, client, monkeypatch):
     async with broker(is_old=False):
         await decide("y")
         await ns.context.tree.delete(ns.context.notices.path(producers["a"].producer_id))  # as after five minutes
-        await ns.client.delete_ledger((await ns.info(LOG)).segments[-1].ledger_id)
+        await ns.client.delete_ledger((await ns.info(LOG)).segments[-1].ledger_id, ignore_stream=True)
         await ns.recover(LOG, drop_missing=True)
         assert await producers["a"].add("t", 0) is Code.PRODUCER_FENCED
     async with broker(is_old=True):

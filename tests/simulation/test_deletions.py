@@ -46,11 +46,11 @@ def with_streams(work):
 
 async def reuse_name(namespace):
     await namespace.delete("events")
-    await namespace.rename("audit", "events")
+    await namespace.rename("audit", "events", reuse_name=True)
 
 
 async def lift_policy(namespace):
-    await namespace.set_policy(StreamPolicy(), "events")
+    await namespace.set_policy(StreamPolicy(), "events", replace=True)
 
 
 async def purge(namespace, change, policy=None):

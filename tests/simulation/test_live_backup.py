@@ -60,7 +60,7 @@ def test_an_open_segment_is_deleted_during_the_backup(exports_before):
 
 def test_a_stream_that_has_lost_its_ledger_is_still_backed_up():
     async def work(s, namespace, writer):
-        await namespace.client.delete_ledger(0)
+        await namespace.client.delete_ledger(0, ignore_stream=True)
         found = await back_up(s)
         await writer.abort()
         return found

@@ -70,7 +70,7 @@ async def churn_streams(ns, day):
     async with await (await ns.stage(f"crashed-{day}", 0)).open_segment(name) as segment:
         await segment.append_batch([b"never published"])
         await segment.finish()
-    await ns.rename(name, renamed)
+    await ns.rename(name, renamed, reuse_name=True)
     await ns.delete(renamed)
 
 

@@ -27,7 +27,7 @@ async def use_streams(ns, rng, own):
     name, renamed = (f"{rng.choice(['a', 'a/b', 'c'])}/{own}{number}" for number in range(2))
     await ns.create(name)
     await ns.set_policy(StreamPolicy(codec=Codec.KV1), name)
-    await ns.rename(name, renamed)
+    await ns.rename(name, renamed, reuse_name=True)
     assert await ns.codec(renamed) is Codec.KV1
     await ns.delete(renamed)
 

@@ -15,6 +15,7 @@ from bookkeeper.metadata.backup_status import request_path
 from bookkeeper.metadata.format_level import FORMAT_LEVEL, raise_format_level
 from bookkeeper.streams.formats.label import Label
 from bookkeeper.streams.names.logs import Logs
+from bookkeeper.streams.retention.policies import encode_policy
 from bookkeeper.streams.segments.receipts import RECEIPT_KEY, Receipt
 from bookkeeper.streams.settings import StreamSettings
 from bookkeeper.streams.topics import Topics
@@ -69,7 +70,7 @@ async def test_a_deletion_concerns_one_life_and_its_ledgers_stay_until_the_opera
         await site.ns.delete(name)
     await site.ns.create("emptied")
     await site.write("again", "2")
-    await site.ns.rename("swapped", "gone")
+    await site.ns.rename("swapped", "gone", reuse_name=True)
     before = await contents(site), ledgers(site)
     await asyncio.sleep(GC_SECONDS * collected)
     await site.restore()
@@ -138,7 +139,7 @@ async def test_truncations_keep_one_receipt_and_the_offsets(site, collected):
     await site.write("all", "y", "z")
     for _, position, *_ in (await site.records("a"))[1:4]:
         await site.ns.truncate("a", position, delete=True)
-    await site.ns.truncate("all", Position(9, 0, 0), delete=True)
+    await site.ns.truncate("all", Position(9, 0, 0), delete=True, force=True)
     before = ledgers(site)
     assert len(ledgers(site, receipts=True)) == 2
     await asyncio.sleep(GC_SECONDS * collected)
@@ -156,7 +157,7 @@ async def test_records_that_a_passing_retention_has_deleted_stay_deleted(site):
     for _ in range(2):
         await asyncio.sleep(170)
         await site.ns.purge("a")
-    await site.ns.set_policy(StreamPolicy(), "a")
+    await site.ns.set_policy(StreamPolicy(), "a", replace=True)
     await site.write("a", "y")
     assert (await site.recover())["a"].gaps == ()
     assert (await site.read("a"), await site.ns.policy("a")) == ("y", StreamPolicy())
@@ -171,7 +172,7 @@ async def test_an_idle_streams_start_without_a_receipt_is_skipped_only_if_it_was
     await site.write("a", "x", "y")
     await site.back_up()
     members = (await site.bk.get_ledger_metadata(0)).ensemble_at(0)[:2]
-    await site.bk.delete_ledger(0)
+    await site.bk.delete_ledger(0, ignore_stream=True)
     await asyncio.sleep(GC_SECONDS)
     for each in members if fate == "bookies gone" else ():
         await site.cluster.stop_bookie(each.partition(":")[0])
@@ -196,7 +197,7 @@ async def test_lifted_retention_stays_lifted_although_a_writer_labels_the_old_on
     await site.back_up()
     async with site.ns.open_writer("a") as writer:
         site.ns.context.decisions.enabled = not backs_up_last
-        await site.ns.set_policy(StreamPolicy(), name)
+        await site.ns.set_policy(StreamPolicy(), name, replace=True)
         if backs_up_last:
             await site.back_up()
         await writer.append(b"x")
@@ -215,9 +216,9 @@ async def test_resuming_names_what_expires_and_refuses_if_the_settings_are_in_do
     await site.back_up()
     if change == "interrupted":
         with dying_before_the_outcome(monkeypatch):
-            await site.ns.set_policy(StreamPolicy(), "a")
+            await site.ns.set_policy(StreamPolicy(), "a", replace=True)
     elif change != "none":
-        await site.ns.context.settings("a").set_policy(StreamPolicy())
+        await site.ns.context.settings("a").update(lambda own: encode_policy(StreamPolicy(), own))
         with monkeypatch.context() as patch:
             patch.setattr(StreamSettings, "describe", describe)
             await site.write("a", "z")
@@ -228,7 +229,7 @@ async def test_resuming_names_what_expires_and_refuses_if_the_settings_are_in_do
         assert "check: the settings of a in /ns may have changed" in str(plan.report)
         with pytest.raises(UnsafeOperationError, match="a in /ns loses records"):
             await site.admin.resume_gc(plan)
-        await site.ns.set_policy(StreamPolicy(), "a")
+        await site.ns.set_policy(StreamPolicy(), "a", replace=True)
     await site.admin.resume_gc(await site.admin.plan_resume_gc())
 
 
@@ -239,7 +240,7 @@ async def test_a_default_that_was_lifted_without_a_receipt_waits_for_the_operato
     await site.write("a", "x")
     await site.ns.set_policy(SHORT)
     await site.back_up()
-    await site.ns.set_policy(StreamPolicy())
+    await site.ns.set_policy(StreamPolicy(), replace=True)
     await site.write("a", *"y" * writes)
     await site.restore()
     await site.admin.roll_forward()

@@ -205,7 +205,7 @@ async def test_streams_that_shared_a_name_stay_apart_through_interruptions(site,
     await site.ns.delete("deleted")
     await site.back_up()
     for old, new in ("ac", "ba", "cb"):
-        await site.ns.rename(old, new)
+        await site.ns.rename(old, new, reuse_name=True)
     await site.ns.delete("recreated")
     for name in ("a", "b", "recreated"):
         await site.write(name, "1", "2")
@@ -445,7 +445,7 @@ async def test_a_segment_that_was_open_in_the_backup_and_is_gone_can_be_skipped(
         await writer.append(b"x")
         await site.back_up()
     await site.write("a", "b")
-    await site.bk.delete_ledger((await site.ns.info("a")).segments[1].ledger_id)
+    await site.bk.delete_ledger((await site.ns.info("a")).segments[1].ledger_id, ignore_stream=True)
     await asyncio.sleep(GC_SECONDS)
     await site.restore()
     assert (await site.admin.roll_forward()).streams[0].gaps == ((1, 1),)
@@ -591,7 +591,7 @@ async def test_an_emptied_segment_does_not_come_back_before_a_compacted_copy(sit
     await site.ns.set_policy(StreamPolicy(codec=Codec.KV1, compaction=CompactionPolicy()), "a")
     await site.write("a", "a", "bc", key=b"k")
     await site.ns.compact("a", force=True)
-    await site.bk.delete_ledger(1)  # bookies collect the replaced ledgers in any order
+    await site.bk.delete_ledger(1, ignore_stream=True)  # bookies collect the replaced ledgers in any order
     await asyncio.sleep(GC_SECONDS)
     assert (await site.recover())["a"].gaps == ()
     assert await site.read("a") == "c"

@@ -37,10 +37,10 @@ def test_the_writer_of_a_deleted_segment_is_fenced(way):
     async def delete(namespace):
         ledger_id = (await namespace.info("a")).segments[-1].ledger_id
         if way == "client":
-            await namespace.client.delete_ledger(ledger_id)
+            await namespace.client.delete_ledger(ledger_id, ignore_stream=True)
         elif way == "admin":
             ledgers = Admin(namespace.client).ledgers
-            await ledgers.delete(await ledgers.plan_delete([ledger_id]))
+            await ledgers.delete(await ledgers.plan_delete([ledger_id], ignore_stream=True))
         else:
             await namespace.delete("a")
 
@@ -71,7 +71,7 @@ def test_a_segment_is_deleted_with_a_warning_if_its_writer_cannot_be_fenced(monk
         for name in BOOKIES:
             s.cut("o", name)
         ledger_id = (await s.on("o", namespace.info("a"))).segments[-1].ledger_id
-        await s.on("o", namespace.client.delete_ledger(ledger_id))
+        await s.on("o", namespace.client.delete_ledger(ledger_id, ignore_stream=True))
         assert s.metadata.current(ledger_id) is None
         assert any("may not be fenced" in each for each in logged)
 

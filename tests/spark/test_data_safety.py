@@ -168,7 +168,11 @@ def test_a_subscriber_that_appears_during_the_job_is_protected(stream, monkeypat
 
 
 def test_a_stream_recreated_during_the_job_keeps_its_ledgers(stream, monkeypatch):
-    before_step(monkeypatch, "_refuse", lambda: (stream.do(lambda n: n.delete("s")), stream.do(stream.fill)))
+    before_step(
+        monkeypatch,
+        "_refuse",
+        lambda: (stream.do(lambda n: n.delete("s", offloaded_files="keep")), stream.do(stream.fill)),
+    )
     with pytest.raises(StreamConflictError):
         stream.offload(delete=True)
     assert stream.read(readFrom="ledger") == numbers(0, 24)

@@ -140,7 +140,7 @@ class MemorySegmentStore:
 
     async def remove(self, segment: SegmentMetadata) -> None:
         await self._own()
-        await self._client.delete_ledger(segment.ledger_id)
+        await self._client.delete_ledger(segment.ledger_id, ignore_stream=True)
         del self.records.segments[segment.number, segment.completed]
         await self._changed()
 

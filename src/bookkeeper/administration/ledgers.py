@@ -10,11 +10,11 @@ from functools import partial
 
 from ..autorecovery.diagnosis import Findings, Verdict, collect_findings, judge
 from ..autorecovery.manual import stores_entries
-from ..client.deletion import NOT_FENCED, OF_A_STREAM, fence_segment, is_open_segment
+from ..client.deletion import NOT_FENCED, fence_segment, is_open_segment, refuse_segment
 from ..client.store import Calls, OwnerLoop, StoreLedgers
 from ..doctor.wording import examples
 from ..errors import CorruptMetadata, NoSuchLedger, NoSuchLedgerOnMetadataError, StalePlanError
-from ..metadata.ledger_metadata import STREAM_MARK, LedgerMetadata, same_ledger
+from ..metadata.ledger_metadata import LedgerMetadata, same_ledger
 from ..metadata.update import remove_ledger
 from ..metadata.walking import records
 from ..types import BookieId
@@ -92,8 +92,14 @@ class Ledgers(Operations):
         return EntryDiagnosis(findings, judge(findings))
 
     @operation
-    async def plan_delete(self, ledger_ids: Collection[int], *, missing_ok: bool = False) -> DeletionPlan:
-        """Read the ledgers to delete. Raises `NotFoundError` for an unknown id, unless `missing_ok` is set."""
+    async def plan_delete(
+        self, ledger_ids: Collection[int], *, missing_ok: bool = False, ignore_stream: bool = False
+    ) -> DeletionPlan:
+        """Read the ledgers to delete.
+
+        Raises `NotFoundError` for an unknown id, unless `missing_ok` is set, and `UnsafeOperationError` for a ledger of
+        a stream or topic, unless `ignore_stream` is set.
+        """
         found: dict[int, LedgerMetadata | None] = {}
         for ledger_id in listed("the ledger ids", ledger_ids):
             check_range("a ledger id", ledger_id)
@@ -106,8 +112,9 @@ class Ledgers(Operations):
                 if not missing_ok:
                     raise NoSuchLedgerOnMetadataError(str(error), ledger_id=ledger_id) from error
         known = [each for each in found.values() if each is not None]
-        if segments := [str(each.ledger_id) for each in known if STREAM_MARK in each.custom_metadata]:
-            log.warning(OF_A_STREAM, examples(segments))
+        if not ignore_stream:
+            for record in known:
+                refuse_segment(record)
         if unclosed := [str(each.ledger_id) for each in known if not (each.closed or is_open_segment(each))]:
             log.warning("ledger %s: still open; a running writer does not notice the deletion", examples(unclosed))
         return DeletionPlan(found)

@@ -418,20 +418,26 @@ def _row(record: LedgerMetadata) -> tuple[str, ...]:
     )
 
 
+IgnoreStreamOption = Annotated[
+    bool, typer.Option("--ignore-stream", help="Also delete a ledger of a stream or topic, which loses its records.")
+]
+
+
 @app.command()
 def delete(
     ledger_ids: Annotated[list[int], typer.Argument(min=0, help="Ledger ids.")],
     cluster: ClusterOptions,
     force: ForceOption = False,
     as_json: JsonOption = False,
+    ignore_stream: IgnoreStreamOption = False,
 ) -> None:
     """Delete ledgers. Garbage collection reclaims their disk space later.
 
-    If any id is unknown, no ledger is deleted.
+    If any id is unknown, or belongs to a stream or topic, no ledger is deleted.
     """
     ledger_ids = list(dict.fromkeys(ledger_ids))
     target = announce(cluster, f"{'ledgers' if ledger_ids[1:] else 'ledger'} {', '.join(map(str, ledger_ids))}")
-    plan = administer(target, lambda admin: admin.ledgers.plan_delete(ledger_ids))
+    plan = administer(target, lambda admin: admin.ledgers.plan_delete(ledger_ids, ignore_stream=ignore_stream))
     if not force and not typer.confirm(f"Permanently delete {len(ledger_ids)} ledger(s)?", err=True):
         raise typer.Exit(1)
     access = Access.ADMIN if any(map(is_open_segment, plan.ledgers.values())) else Access.METADATA

@@ -50,7 +50,7 @@ class ConsumeOptions:
         str, typer.Option(metavar="TEXT", help="Only records with this text in a key, header or value. Ignores case.")
     ] = ""
     keys: KeysOption = False
-    tombstones: TombstonesOption = False
+    tombstones: TombstonesOption = None
     as_json: LinesOption = False
     decode: Annotated[bool, typer.Option("--decode", help="Decode Kafka Connect's JSON. --registry implies it.")] = (
         False
@@ -136,10 +136,10 @@ class _Printer:
                 f"partition {record.partition}, offset {record.offset} has a line break, or a tab in its key, so "
                 "`topic produce` would misread this output; pass --json to tell the records apart",
             )
-        if record.value is None and record.key:
-            if options.tombstones:
+        if record.value is None and record.key and options.tombstones is not False:
+            if options.keys:
                 return record.key + b"\n"
-            self._warn("tombstone", "deleted keys look like empty values; pass --keys --tombstones, or --json")
+            self._warn("tombstone", "deleted keys look like empty values; pass --keys or --json")
         return (key + b"\t" if options.keys else b"") + value + b"\n"
 
     def _warn(self, kind: str, text: str) -> None:

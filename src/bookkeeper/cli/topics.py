@@ -9,10 +9,10 @@ from typing import Annotated, Any
 
 import typer
 
-from .. import Namespace, TopicError
+from .. import Namespace, OffloadedFiles, TopicError
 from ..errors import IncorrectParameterError, LockError, NotOwnerError
-from ..namespace.tools.management import topic_subscribers
-from ..namespace.tools.topic_details import ACL_COLUMNS, Setting, main_settings, visible_acls
+from ..namespace.tools.management import check_topic_deletion, topic_subscribers
+from ..namespace.tools.topic_details import ACL_COLUMNS, Setting, compaction_obstacle, main_settings, visible_acls
 from ..runtime import Runtime
 from ..topics.catalog import MAX_REPLICAS
 from ..topics.configs import checked_configs, config_warnings
@@ -37,7 +37,7 @@ from .output import (
     print_notice,
     print_table,
 )
-from .stream.common import NamespaceOptions, now_ms, print_rows
+from .stream.common import NamespaceOptions, OffloadedFilesOption, deletion_question, now_ms, print_rows
 from .stream.space import MEASURE_SECONDS, explain_space, reasons_text, size_text, space_text
 from .topic_records import TopicName, consume, produce
 from .transactions import note_open_transactions
@@ -87,8 +87,10 @@ def _report(topic: Topic, at: NamespaceOptions) -> None:
 
 def _report_compaction(topic: Topic, at: NamespaceOptions) -> None:
     if topic.awaits_compaction:
+        obstacle = at.run(lambda namespace, _: compaction_obstacle(namespace, topic))
         command = f"bookkeeper topic enable-compaction {topic.name} --namespace {shlex.quote(at.namespace)}"
-        print_notice(f"it is not compacted until all brokers are newer than 0.2.0 and you run `{command}`")
+        condition = "" if obstacle is None else f"{obstacle} and "
+        print_notice(f"it is not compacted until {condition}you run `{command}`")
 
 
 @topic_app.command()
@@ -170,6 +172,8 @@ def topic_info(name: TopicName, at: NamespaceOptions, as_json: JsonOption = Fals
     bound = "at most " if topic.compaction_enabled else ""
     title = f"{name} has {bound}{counted(info.records, 'record')} in {counted(topic.partitions, 'partition')}"
     print_line("; ".join(filter(None, [title, _configs_text(topic), space_text(usage)])))
+    if info.missing:
+        print_line(f"Deleted before they were offloaded: {counted(info.missing, 'record')}")
     print_table(None, list(rows[0]), [[_or_dash(value) for value in row.values()] for row in rows])
     print_table("Configurations", Setting._fields, settings)
     if more["acls"] is None:
@@ -201,16 +205,25 @@ def alter(
         list[str] | None, typer.Option(metavar="KEY", help="Reset a configuration to its default. Repeatable.")
     ] = None,
     replication_factor: FactorOption = None,
+    offloaded_files: Annotated[
+        OffloadedFiles | None,
+        typer.Option("--offloaded-files", help="Keep offloaded files, or delete them with their records."),
+    ] = None,
 ) -> None:
     """Add partitions to a topic, or change its configurations. A running broker applies the retention."""
     configs = _parsed(name, config, reset)
-    if partitions is None and replication_factor is None and not configs:
-        fail("pass --partitions, --replication-factor, --config or --reset", EXIT_USAGE)
+    if partitions is None and replication_factor is None and offloaded_files is None and not configs:
+        fail("pass --partitions, --replication-factor, --offloaded-files, --config or --reset", EXIT_USAGE)
     at.target()
 
     async def work(namespace: Namespace, _: Runtime) -> Topic:
-        topics = namespace.topics
-        return await topics.alter(name, partitions=partitions, configs=configs, replication_factor=replication_factor)
+        return await namespace.topics.alter(
+            name,
+            partitions=partitions,
+            configs=configs,
+            replication_factor=replication_factor,
+            offloaded_files=offloaded_files,
+        )
 
     _report(topic := at.run(work, doing=f"altering {name}"), at)
     if any(configs.get(key) not in (None, "-1") for key in ("retention.ms", "retention.bytes")):
@@ -262,17 +275,25 @@ def enable_compaction(
 
 
 @topic_app.command()
-def delete(name: TopicName, at: NamespaceOptions, force: ForceOption = False) -> None:
-    """Delete a topic with its streams and records. The offsets that groups have committed for it become void."""
+def delete(
+    name: TopicName, at: NamespaceOptions, force: ForceOption = False, offloaded_files: OffloadedFilesOption = None
+) -> None:
+    """Delete a topic with its streams and records. The offsets that groups have committed for it become void.
+
+    If it has offloaded files, choose what becomes of them.
+    """
     _parsed(name, None)
     target = at.target()
-    topic = name if force else at.run(lambda namespace, _: namespace.topics.identify(name))
+    topic: str | Topic = name
+    files = None
+    if not force:
+        topic, files = at.run(lambda namespace, _: check_topic_deletion(namespace, name, offloaded_files))
     at.run(lambda namespace, _: warn_of_groups(namespace, name))
-    confirm(f"Delete topic {name} in {target} and all its records?", force)
+    confirm(deletion_question(f"topic {name} in {target}", files), force)
 
     async def work(namespace: Namespace, _: Runtime) -> None:
         try:
-            await namespace.topics.delete(topic, force=True)
+            await namespace.topics.delete(topic, force=True, offloaded_files=offloaded_files)
         except (NotOwnerError, LockError) as error:
             fail(f"clients no longer see {name}, but a stream is still in use: {error}; stop its user and try again")
 

@@ -77,7 +77,7 @@ from .arguments import (
     custom_metadata_of,
 )
 from .context import ClientContext, SlowBookie
-from .deletion import OF_A_STREAM, fence_segment
+from .deletion import fence_segment
 from .deprecated import HidesInternals, recover_argument
 from .opening import Opening
 from .placement.absent import AbsentBookies
@@ -669,18 +669,20 @@ class BookKeeper(HidesInternals, internal="context"):
 
     # --- ledgers ---
 
-    async def delete_ledger(self, ledger_id: int) -> None:
+    async def delete_ledger(self, ledger_id: int, *, ignore_stream: bool = False) -> None:
         """Delete a ledger, if it exists. Bookies reclaim its space at a later garbage collection.
 
-        Open handles may keep working until then, but the writer of a stream's segment is fenced. Raises
-        `IncorrectParameterError` for a negative id.
+        Open handles may keep working until then.
+
+        - `ignore_stream`: also delete a ledger of a stream, which loses its records. The stream's writer is fenced.
+
+        Raises `UnsafeOperationError` for such a ledger otherwise, and `IncorrectParameterError` for a negative id.
         """
         check_integer("the ledger id", ledger_id)
         if ledger_id < 0:
             raise IncorrectParameterError(f"{ledger_id} is not a valid ledger id")
         self._check_open()
-        if await self._metadata(fence_segment(self.context, ledger_id), ledger_id):
-            log.warning(OF_A_STREAM, ledger_id)
+        await self._metadata(fence_segment(self.context, ledger_id, refuse=not ignore_stream), ledger_id)
         await self._metadata(self._driver.ledgers.remove(ledger_id, ANY), ledger_id)
 
     async def list_ledgers(self) -> AsyncGenerator[int, None]:

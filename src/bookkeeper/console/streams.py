@@ -153,7 +153,9 @@ class Streams:
             if where not in self._opened:
                 config, runtime = self._monitor.config.client_settings(), self._monitor.runtime
                 opening = open_namespace(where, client=client, config=config, runtime=runtime)
-                self._opened[where] = await self._held.enter_async_context(opening)
+                namespace = await self._held.enter_async_context(opening)
+                await namespace.context.archives.start_list()
+                self._opened[where] = namespace
         return self._opened[where]
 
     async def _cached(

@@ -17,6 +17,7 @@ from ..metadata.uri import configured_service_uri
 from ..runtime import Runtime
 from ..runtime.real import RealRuntime
 from ..security.profiles import ProfilePath, settings_of
+from ..streams.archive.allowed import AllowedArchives
 from ..streams.formats.binding import Binding, decode_binding, encode_binding
 from ..streams.names.address import namespace_address, parse_namespace
 from ..streams.names.cluster import check_cluster, current_uri
@@ -129,4 +130,5 @@ async def _binding(tree: RecordTree, path: str, *, create: bool, ledgers: str) -
     if is_new:
         with suppress(StreamConflictError):  # another client creates it too
             await SettingsRecord(tree, path).enable_merging()
+        await AllowedArchives(tree, path).start_list()
     return path, binding

@@ -431,6 +431,7 @@ def offload(
     repair: bool = False,
     apply: bool = False,
     at_once: int | None = None,
+    ignore_brokers: bool = False,
     on_progress: OnProgress | None = None,
     **options: Any,
 ) -> OffloadReport:
@@ -440,11 +441,13 @@ def offload(
 
     - `spark`: the session that runs the tasks. With None they run in this process, one at a time.
     - `uri`: the namespace URI. `stream` selects a stream or topic, and `pattern` streams by their full name.
-    - `archive`: a directory or URI shared by the driver, the executors and all readers.
+    - `archive`: a directory or URI shared by the driver, the executors and all readers. With the role `write`, an
+      administrator must have allowed it (`Namespace.add_archive`).
     - `older_than`: copy and delete only segments completed at least this many seconds ago.
     - `keep`: neither copy nor delete this many of the newest completed segments.
-    - `delete`: verify the files, then delete the ledgers that all subscribers have read.
-    - `repair`: rewrite missing or damaged files of segments that still have ledgers.
+    - `delete`: compare the files with their ledgers, then delete the ledgers that all subscribers have read.
+    - `ignore_brokers`: delete them even if a running broker cannot open the files.
+    - `repair`: rewrite missing, damaged or wrong files of segments that still have ledgers.
     - `apply`: make the changes. By default only the plan is returned.
     - `at_once`: maximum number of concurrent tasks.
     - `options`: read options.
@@ -458,7 +461,7 @@ def offload(
     named = {"stream": stream, "streamPattern": pattern}
     given = {"uri": uri, **{key: value for key, value in named.items() if value is not None}, **_as_text(options)}
     job = work.OffloadJob(
-        StreamOptions.parse(given, streaming=False), archive, older_than, keep, delete, at_once, repair
+        StreamOptions.parse(given, streaming=False), archive, older_than, keep, delete, at_once, repair, ignore_brokers
     )
     return work.offload(spark, job, apply=apply, on_progress=on_progress)
 

@@ -7,9 +7,11 @@ from typing import TypeVar
 
 from ..client.client import BookKeeper
 from ..errors import Unsupported
+from ..metadata.backup_status import request_backup
 from ..metadata.transactions import TreeTransaction, transact
 from ..metadata.tree import RecordTree
 from ..runtime.tasks import overlapped
+from .archive.allowed import AllowedArchives
 from .decisions import DecisionReceipts
 from .features import Features
 from .formats.label import Decision
@@ -52,6 +54,7 @@ class NamespaceContext:
         self.federation = Federation(tree, path) if federated else None
         self.ledgers = StreamLedgers(client, replication or Replication())
         self.defaults = SettingsRecord(tree, path)
+        self.archives = AllowedArchives(tree, path)
         self.notices = Notices(tree, path)
         self.decisions = DecisionReceipts(client, path, self.default_receipts)
         self._uses_stored_replication = replication is None
@@ -90,6 +93,18 @@ class NamespaceContext:
     def offloads(self, name: str) -> OffloadIndex:
         """Return the index of a stream's offloaded segments. Raises `InvalidStreamNameError`."""
         return OffloadIndex(self.tree, self.logs.paths(name))
+
+    async def allow_archive(self, address: str) -> None:
+        """Add an archive to the list, and ask for a backup, because no receipt restores it."""
+        self.check_writable()
+        await self.archives.add(address)
+        await request_backup(self.client.context.driver.unwrapped, self.runtime.wall_ms())
+
+    async def disallow_archive(self, address: str) -> None:
+        """Like `allow_archive`, to remove one."""
+        self.check_writable()
+        await self.archives.remove(address)
+        await request_backup(self.client.context.driver.unwrapped, self.runtime.wall_ms())
 
     def check_writable(self) -> None:
         """Raise `Unsupported` if the namespace is federated, and therefore read-only."""

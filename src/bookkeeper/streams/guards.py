@@ -26,6 +26,13 @@ class Guards:
         """Return the policy to store for a stream, or raise if it must not have this one."""
         return policy
 
+    async def with_topic_limits(self, stream: str, own: StreamPolicy) -> StreamPolicy:
+        """Return a stream's stored policy, with the retention that brokers apply if it is a topic's partition."""
+        return own
+
+    async def prepare_compaction(self) -> None:
+        """Keep out the brokers that cannot serve a compacted stream."""
+
     def attach(self, stream: Stream, writer: StreamWriter) -> None:
         """Watch the records of a new writer."""
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from functools import cached_property, partial
 from types import TracebackType
-from typing import Self, TypeVar
+from typing import Any, Self, TypeVar
 from urllib.parse import unquote
 
 from ..client.client import BookKeeper
@@ -23,6 +23,7 @@ from ..errors import (
     LockError,
     MetadataStoreError,
     StreamNotFoundError,
+    UnsafeOperationError,
 )
 from ..metadata.tree import RecordTree
 from ..runtime.waiting.backoff import Backoff, Pauses
@@ -37,7 +38,7 @@ from .guards import Guards
 from .maintenance import Maintained, lead, maintain, recover_abandoned
 from .names.namespaces import unbind, watch_names
 from .policies.writing import WritePolicy
-from .policy_warnings import policy_warnings
+from .policy_updates import PolicyUpdate
 from .publishing.collecting import LOST_AFTER, Collected, Collector
 from .publishing.drafts import SegmentDraft
 from .publishing.marker import Marker, PublishKey
@@ -53,7 +54,7 @@ from .reading.starts import Start, StartAt, checked_position
 from .reading.subscriptions import Subscriptions
 from .reading.verify import CheckedSegment, verify_stream
 from .restore_gate import RollForward
-from .retention.choice import RetentionPolicy
+from .retention.choice import OffloadedFiles, RetentionPolicy, checked_choice
 from .retention.offloaded import Offloaded, OffloadIndex
 from .retention.policies import StreamPolicy
 from .retention.truncation import Retained
@@ -63,8 +64,9 @@ from .segments.ledgers import Replication
 from .segments.orphans import GRACE_SECONDS
 from .segments.store import SegmentStore
 from .settings import require_columns
-from .stream import Stream, changing_settings, rename_stream
+from .stream import Stream, changing_settings, check_no_files, check_unused_name, rename_stream
 from .sweeping import sweep
+from .writing.arguments import checked_value
 from .writing.writer import StreamWriter
 
 log = logging.getLogger(__name__)
@@ -186,40 +188,69 @@ class Streams(HidesInternals, deprecated="offloads release_offloaded segment_sto
         return await (await self.context.locate(name)).exists(name)
 
     async def delete(
-        self, name: str, *, missing_ok: bool = False, lock_timeout: float | None = 30.0, ignore_topic: bool = False
+        self,
+        name: str,
+        *,
+        missing_ok: bool = False,
+        lock_timeout: float | None = 30.0,
+        ignore_topic: bool = False,
+        offloaded_files: OffloadedFiles | str | None = None,
     ) -> None:
         """Delete a stream and its ledgers, waiting up to `lock_timeout` seconds for its writer to leave.
 
-        Offloaded files are kept. Raises `StreamNotFoundError` (unless `missing_ok`), `NotOwnerError`; `LockError` if a
-        subscriber or a waiting writer uses the stream; `TopicError` for a topic's partition, unless `ignore_topic`.
+        - `offloaded_files`: `"keep"` or `"delete"`. Default: what the stream's policy says.
+
+        Raises `UnsafeOperationError` if the stream has offloaded files and neither decides, or they cannot be deleted;
+        `StreamNotFoundError` (unless `missing_ok`), `NotOwnerError`; `LockError` if a subscriber or a waiting writer
+        uses the stream; `TopicError` for a topic's partition, unless `ignore_topic`.
         """
         try:
-            await self._delete(name, None, lock_timeout, ignore_topic)
+            await self._delete(name, None, lock_timeout, ignore_topic, checked_choice(offloaded_files))
         except StreamNotFoundError:
             if not missing_ok:
                 raise
 
-    async def _delete(self, name: str, life: int | None, lock_timeout: float | None, ignore_topic: bool) -> None:
+    async def _delete(
+        self, name: str, life: int | None, lock_timeout: float | None, ignore_topic: bool, files: OffloadedFiles | None
+    ) -> None:
         self.context.check_writable()
         stream = await Stream.load(self.context, name, life)
         if not ignore_topic:
             await self._guards.check_removal(name)
-        await stream.delete_with_receipt(await stream.lock(lock_timeout))
+        await stream.files.check_deletion(files)
+        await stream.delete_with_receipt(await stream.lock(lock_timeout), files)
 
     async def rename(
-        self, old: str, new: str, *, lock_timeout: float | None = 30.0, ignore_topic: bool = False
+        self,
+        old: str,
+        new: str,
+        *,
+        lock_timeout: float | None = 30.0,
+        ignore_topic: bool = False,
+        reuse_name: bool = False,
     ) -> None:
         """Rename a stream, waiting up to `lock_timeout` seconds for its writer to leave.
 
-        A long stream is moved in steps and is unavailable meanwhile. If that is interrupted, repeat the call. Raises
-        `StreamNotFoundError`, `StreamExistsError`, `NotOwnerError`, `LockError`; `Unsupported` if it has offloaded
-        segments or records of Kafka's transactions; `TopicError` if it is a topic's partition, or the new name is a
-        topic's, unless `ignore_topic`.
+        A long stream is moved in steps and is unavailable meanwhile. If that is interrupted, repeat the call.
+
+        - `reuse_name`: allow a name that an earlier stream may have had. First discard the positions that readers have
+          saved for that stream, because this one accepts them.
+
+        Raises `UnsafeOperationError` for such a name without `reuse_name`; `StreamNotFoundError`, `StreamExistsError`,
+        `NotOwnerError`, `LockError`; `Unsupported` if it has offloaded segments or records of Kafka's transactions;
+        `TopicError` if it is a topic's partition, or the new name is a topic's, unless `ignore_topic`.
         """
+
+        async def prepare(context: NamespaceContext, source: str, target: str) -> None:
+            await check_no_files(context, source)
+            if not reuse_name:
+                await check_unused_name(context, source, target)
+            await follow_rename(context, source, target)
+
         if not ignore_topic:
             await self._guards.check_removal(old)
             await self._guards.check_name(new)
-        await rename_stream(self.context, old, new, lock_timeout, follow_rename)
+        await rename_stream(self.context, old, new, lock_timeout, prepare)
 
     async def info(self, name: str) -> StreamInfo:
         """Return a stream's metadata. Raises `StreamNotFoundError`."""
@@ -286,11 +317,12 @@ class Streams(HidesInternals, deprecated="offloads release_offloaded segment_sto
         return await StreamReader(stream.segments, wanted, tail=False, catalog=stream.history).locate()
 
     async def verify(self, name: str) -> AsyncGenerator[CheckedSegment, None]:
-        """Read a stream's ledgers, compare them with the metadata, and yield a result for each segment.
+        """Read a stream's ledgers and offloaded files, compare them with the metadata, and yield each segment's result.
 
         Changes nothing. Damage and read errors appear in `findings`. Raises `StreamNotFoundError`.
         """
-        async with aclosing(verify_stream((await self._stream(name)).segments)) as segments:
+        stream = await self._stream(name)
+        async with aclosing(verify_stream(stream.segments, stream.history)) as segments:
             async for checked in segments:
                 yield checked
 
@@ -320,33 +352,42 @@ class Streams(HidesInternals, deprecated="offloads release_offloaded segment_sto
 
     # --- truncation and maintenance ---
 
-    async def truncate(self, name: str, before: DLSN | str, *, delete: bool = False) -> Retained:
+    async def truncate(self, name: str, before: DLSN | str, *, delete: bool = False, force: bool = False) -> Retained:
         """Hide the records before a position from all readers, including offloaded records.
 
         An open segment is not truncated: roll it first. The writer is not disturbed. An interrupted truncation is
         finished by the next `truncate` or `purge`.
 
-        - `before`: the position of the first record to keep, or its text. A position beyond the end truncates every
-          completed segment; later records are not affected.
+        - `before`: the position of the first record to keep, or its text.
         - `delete`: also delete the fully truncated segments, except the newest completed one. Otherwise `purge` deletes
           them according to the retention policy.
+        - `force`: also hide records that a subscriber has not acknowledged, and accept a position beyond the end. That
+          truncates every completed segment; later records are not affected.
 
-        Raises `StreamNotFoundError`, `StalePositionError`; `SegmentFormatError` for an invalid position.
+        Raises `UnsafeOperationError` in these two cases without `force`; `StreamNotFoundError`, `StalePositionError`;
+        `SegmentFormatError` for an invalid position.
         """
         position = checked_position(before)
-        return await (await self._writable(name)).truncate(position, delete=delete)
+        stream = await self._writable(name)
+        if not force and (risk := await stream.truncation_risk(position)):
+            raise UnsafeOperationError(f"{risk}. To truncate all the same, pass force=True")
+        return await stream.truncate(position, delete=delete)
 
     async def purge(self, name: str, policy: RetentionPolicy | None = None) -> Retained:
         """Apply a retention policy to a stream once and return the result.
 
         `policy` defaults to the one stored by `set_policy`. If there is no policy, nothing is deleted.
 
+        Offloaded records expire only if the stored policy's `offloaded_files` is `DELETE`. Otherwise a stream that has
+        any keeps each ledger until it is offloaded too.
+
         Ages are checked against the bookies' clocks, so nothing expires by age while no bookie responds. If the clock
         of a segment's writer was never verified, the segment's age counts from the first purge that sees it. Raises
-        `StreamNotFoundError`, `StreamMetadataError`.
+        `StreamNotFoundError`, `StreamMetadataError`, `ArchiveError`.
         """
         stream = await self._writable(name)
-        return await (stream.purge() if policy is None else stream.retain(policy))
+        done = await stream.purge(policy)
+        return Retained(await stream.files.begins(done.truncated), done.deleted)
 
     async def compact(self, name: str, *, force: bool = False) -> Compacted:
         """Apply a stream's compaction and merging policies once and return the result.
@@ -394,6 +435,7 @@ class Streams(HidesInternals, deprecated="offloads release_offloaded segment_sto
         except BookKeeperError as error:
             log.warning("could not finish Kafka's overdue transactions: %s", error)
         await sweep(self.context, self._sweep_topics)
+        await self.context.archives.start_list()
         return await maintain(self.context, [name async for name in self.list(recursive=True)], orphan_grace)
 
     async def _finish_transactions(self) -> None:
@@ -454,9 +496,8 @@ class Streams(HidesInternals, deprecated="offloads release_offloaded segment_sto
     async def join_staging(self, path: str) -> Staging:
         """Join another process's staging run, to write ledgers for it. Raises `StagingLostError` if it has ended."""
         await open_run(self.context.tree, path)
-        return Staging(
-            self.context.tree, self.context.runtime, path, self.context.ledgers_of, self.context.ledgers.clock
-        )
+        context = self.context
+        return Staging(context.tree, context.runtime, path, context.ledgers_of, context.ledgers.clock, self.codec)
 
     async def publish_segments(
         self,
@@ -514,32 +555,53 @@ class Streams(HidesInternals, deprecated="offloads release_offloaded segment_sto
         """Return a stream's own stored policy, or without a name the namespace's. Raises `StreamMetadataError`."""
         return await (self.context.settings(name) if name else self.context.defaults).own_policy()
 
-    async def set_policy(self, policy: StreamPolicy, name: str | None = None, *, ignore_topic: bool = False) -> None:
-        """Replace the stored policy of a stream, or the namespace's default policy if `name` is None.
+    async def set_policy(
+        self,
+        policy: StreamPolicy,
+        name: str | None = None,
+        *,
+        replace: bool = False,
+        ignore_topic: bool = False,
+        encoded: bool = False,
+    ) -> None:
+        """Store the whole policy of a stream, or the namespace's default policy if `name` is None.
 
         The policy applies to writers opened later and to the next `purge`. A partition or a stream with keyed records
         keeps its codec unless the policy names another, because readers would otherwise get the records undecoded.
 
+        - `replace`: remove the stored fields that `policy` lacks. To keep them, use `update_policy`.
         - `ignore_topic`: store the policy as it is, even if that changes the codec or compaction of a partition.
+        - `encoded`: change to the codec kv1 without first checking that no stored value looks like an encoded record.
 
-        Raises `StreamNotFoundError`; `StreamMetadataError` for an invalid policy; `StreamConflictError` on a concurrent
-        change; `ConfigurationError` for a change that only a partition's topic may make.
+        Raises `UnsafeOperationError` if a stored field would be removed without `replace`, or the new codec would alter
+        a value; `StreamNotFoundError`; `StreamMetadataError` for an invalid policy; `StreamConflictError` on a
+        concurrent change; `ConfigurationError` for a change that only a partition's topic may make.
         """
-        await self._set_policy(policy, name, ignore_topic, sets_retention=True)
+        update = await self._policy_update(name, ignore_topic=ignore_topic, encoded=encoded)
+        await update.set(policy, replace=replace)
 
-    async def _set_policy(
-        self, policy: StreamPolicy, name: str | None, ignore_topic: bool, *, sets_retention: bool
+    async def update_policy(
+        self, name: str | None = None, *, ignore_topic: bool = False, encoded: bool = False, **changes: Any
     ) -> None:
+        """Change single fields of a stream's policy, or of the namespace's if `name` is None, and keep all others.
+
+            await namespace.update_policy("audit", max_age=365 * 86400, ack_quorum=3)
+
+        - `changes`: fields of `StreamPolicy`, which None removes, or fields of its parts, such as `max_bytes`,
+          `roll_age`, `write_quorum` or `min_lag`. Those of `MergingPolicy` have the prefix `merge_`. The booleans
+          `compact` and `merge` switch these features. A `max_age` or `max_bytes` turns automatic retention on, unless
+          `mode` is given or is `EXPLICIT`.
+        - `ignore_topic`, `encoded`: as for `set_policy`.
+
+        Raises `IncorrectParameterError` for an unknown field, `ConfigurationError`, and the errors of `set_policy`.
+        """
+        update = await self._policy_update(name, ignore_topic=ignore_topic, encoded=encoded)
+        await update.update(changes)
+
+    async def _policy_update(self, name: str | None, *, ignore_topic: bool, encoded: bool) -> PolicyUpdate:
         self.context.check_writable()
         stream = None if name is None else await self._to_open(name)
-        if name is not None and not ignore_topic:
-            policy = await self._guards.checked_policy(name, policy)
-        async with changing_settings(self.context, stream):
-            await (stream.settings if stream else self.context.defaults).set_policy(
-                policy, sets_retention=sets_retention
-            )
-        for warning in await policy_warnings(self.context, policy):
-            log.warning("%s: %s", name or self.path, warning)
+        return PolicyUpdate(self.context, self._guards, stream, ignore_topic=ignore_topic, encoded=encoded)
 
     async def codec(self, name: str) -> Codec:
         """Return a stream's payload encoding. If the stream sets none or does not exist, return the namespace's
@@ -561,6 +623,21 @@ class Streams(HidesInternals, deprecated="offloads release_offloaded segment_sto
         row, stream = parse_columns(columns), await self._writable(name)
         async with changing_settings(self.context, stream):
             return await stream.settings.change_schema(row, StreamSchema.with_columns)
+
+    # --- archives ---
+
+    async def archives(self) -> Sequence[str]:
+        """Return the addresses below which offloaded files may be written, read and deleted."""
+        return await self.context.archives.in_effect()
+
+    async def add_archive(self, address: str) -> None:
+        """Allow offloaded files below a directory or URI. Servers then open them with their own permissions, so the
+        role `write` may not call this. Idempotent. Raises `ConfigurationError` for an invalid address."""
+        await self.context.allow_archive(address)
+
+    async def remove_archive(self, address: str) -> None:
+        """Undo `add_archive`. The files stay, but their records cannot be read meanwhile. Raises `NotFoundError`."""
+        await self.context.disallow_archive(address)
 
     # --- helpers ---
 
@@ -611,6 +688,7 @@ class Streams(HidesInternals, deprecated="offloads release_offloaded segment_sto
         reopen: bool = False,
         reopen_timeout: float | None = 300.0,
         ignore_topic: bool = False,
+        encoded: bool = False,
     ) -> Opening[StreamWriter]:
         """Become the exclusive writer of a stream. Await the result or use it in `async with`.
 
@@ -623,6 +701,8 @@ class Streams(HidesInternals, deprecated="offloads release_offloaded segment_sto
           in order and without duplicates. The writer still fails if another one takes the stream over.
         - `reopen_timeout`: stop retrying after this many seconds without progress; None retries indefinitely.
         - `ignore_topic`: as for `create`.
+        - `encoded`: on a keyed stream, payloads without `key` are encoded records, such as another keyed stream's
+          `Record.payload`. By default they are values, and one that readers would take for such a record is refused.
 
         The previous writer is fenced and its segment recovered first. Raises `NotOwnerError`, whose `owner` names the
         current writer; `StreamNotFoundError`; `TopicExistsError` if `create` would take a topic's name.
@@ -640,6 +720,8 @@ class Streams(HidesInternals, deprecated="offloads release_offloaded segment_sto
             retry_for = (math.inf if reopen_timeout is None else reopen_timeout) if reopen else 0.0
             lock = await stream.writer_lock(lock_timeout)
             writer = await stream.open_writer(lock, lambda stored: stored.for_writer(policy), reopen_timeout=retry_for)
+            if writer.core.keyed and not encoded:
+                writer.core.check_payload = checked_value
             self._guards.attach(stream, writer)
             return writer
 

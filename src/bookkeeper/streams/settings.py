@@ -88,13 +88,17 @@ class SettingsRecord:
 
         await self._change(changed)
 
-    async def set_policy(self, policy: StreamPolicy, *, sets_retention: bool = True) -> None:
-        """Replace the stored policy. With `sets_retention`, a topic's partition stops inheriting retention limits.
+    async def change_policy(
+        self, derive: Callable[[Settings], Awaitable[StreamPolicy]], *, sets_retention: bool
+    ) -> None:
+        """Replace the stored policy atomically by the one that `derive` returns for the stored settings. With
+        `sets_retention`, a topic's partition stops inheriting retention limits.
 
         Raises `StreamNotFoundError`, `StreamConflictError`, and `StreamMetadataError` for an invalid policy.
         """
 
         async def changed(own: Settings) -> Settings:
+            policy = with_own_retention(await derive(own))
             encoded = encode_policy(policy, own)
             if sets_retention:
                 encoded.pop(INHERITING, None)
@@ -103,8 +107,6 @@ class SettingsRecord:
                 await self._check_compaction(policy)
             return encoded
 
-        if policy.compaction is not None and policy.retention is None:
-            policy = replace(policy, retention=RetentionPolicy())  # a namespace's limits would delete the last values
         await self._change(changed)
 
     async def older_brokers(self, feature: Feature) -> list[int]:
@@ -194,7 +196,7 @@ class StreamSettings(SettingsRecord):
         listing = await self._tree.children(self._paths.segments, fresh=True)
         if listing is None or not listing.names:
             with suppress(StreamConflictError):  # a standby may do the same
-                await self.set_policy(replace(await self.own_policy(), codec=Codec.KV1), sets_retention=False)
+                await self.update(lambda own: {**own, CODEC: Codec.KV1.value})
         if not await self.keyed():
             command = f"bookkeeper stream policy {shlex.quote(self._name)} --codec kv1"
             raise IncorrectParameterError(f"stream {self._name} is not keyed; convert it with `{command}`")
@@ -241,6 +243,14 @@ class StreamSettings(SettingsRecord):
             return StreamSchema.of(row) if schema is None else change(schema, row)
         except SchemaError as error:
             raise SchemaError(f"stream {self._name}: {error}") from None
+
+
+def with_own_retention(policy: StreamPolicy) -> StreamPolicy:
+    """Return a policy as it is stored. A compacted stream gets a retention of its own, because the namespace's limits
+    would delete the last values."""
+    if policy.compaction is not None and policy.retention is None:
+        return replace(policy, retention=RetentionPolicy())
+    return policy
 
 
 def require_columns(schema: StreamSchema, row: DataType) -> StreamSchema:

@@ -10,20 +10,27 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
-from dataclasses import replace
 from functools import partial
 
-from ..errors import BKError, BookKeeperError, NotOwnerError, StreamMetadataError, StreamNotFoundError, Unsupported
+from ..errors import (
+    BKError,
+    BookKeeperError,
+    NotOwnerError,
+    StreamMetadataError,
+    StreamNotFoundError,
+    UnsafeOperationError,
+    Unsupported,
+)
 from ..metadata.tree import Create, Listing
 from ..runtime.tasks import both, overlapped
 from .compaction.compactor import MEMORY, Compacted, Compactor
 from .compaction.ledgers import Leftovers, list_leftovers
 from .compaction.source import Pause
 from .context import NamespaceContext
-from .dlsn import DLSN
+from .dlsn import DLSN, position_text
 from .errors import SegmentFormatError
 from .formats.keyed import Codec
-from .formats.label import Action, Cut, Decision, Kind, Label, StreamLabel
+from .formats.label import Action, Cut, Decision, StreamLabel
 from .formats.segment import NO_LEDGER, SegmentMetadata, decode_segment
 from .named_segments import NamedSegments
 from .names.lock import LogLock
@@ -32,14 +39,15 @@ from .names.namespaces import NamespaceSettings
 from .names.paths import DROPPED, GROUP_LOGS, KAFKA
 from .names.retired import is_retired
 from .names.windows import NEWEST
+from .offloaded_files import StreamFiles
 from .policies.compaction import CompactionPolicy
 from .policies.writing import WritePolicy
 from .producer_state import StoredProducers
 from .reading.history import History
-from .reading.segment_list import retained
+from .reading.segment_list import after, retained
 from .reading.subscriptions import Subscriptions
-from .retention.choice import RetentionMode, RetentionPolicy
-from .retention.offloaded import OffloadIndex, encode_offloaded
+from .retention.choice import OffloadedFiles, RetentionMode, RetentionPolicy
+from .retention.offloaded import OffloadIndex
 from .retention.policies import COMPACTION, StreamPolicy
 from .retention.truncation import CutReceipts, Retained, Truncation
 from .segments.abandoned import Abandoned
@@ -51,8 +59,6 @@ from .settings import policy_of, schema_in
 from .writing.writer import StreamWriter, open_writer
 
 log = logging.getLogger(__name__)
-
-OFFLOADS_PER_RECEIPT = 1000
 
 NEVER_MS = -(1 << 62)
 """A current time at which no segment has expired."""
@@ -78,6 +84,7 @@ class Stream:
         """The segment list. Each call lists it again, but reads only the records that are not cached."""
         self.history = History(self.segments, context, self.paths)
         self.offloads = self.history.offloads
+        self.files = StreamFiles(context, records, self.history)
         self.producers = StoredProducers(context, self.paths, self.history)
         self._logs = logs
 
@@ -224,7 +231,7 @@ class Stream:
         tasks = self.context.client.context.tasks
         return Abandoned(tasks, self.context.tree, self.paths, self.segments, partial(self.recover, 0))
 
-    async def delete_with_receipt(self, lock: LogLock) -> None:
+    async def delete_with_receipt(self, lock: LogLock, files: OffloadedFiles | None) -> None:
         """Like `delete`, for a stream that is not deleted as part of its topic."""
 
         async def deleted() -> Decision:
@@ -236,12 +243,15 @@ class Stream:
         try:
             intent = Decision(Action.DELETION, [await self.describe()])
             async with self.context.decisions.around(intent, deleted, kept):
-                await self.delete(lock)
+                await self.delete(lock, files)
         finally:
             await lock.release()
 
-    async def delete(self, lock: LogLock) -> None:
-        """Delete the stream with its ledgers and settings, and release `lock`. Raises `LockError` if it is in use."""
+    async def delete(self, lock: LogLock, files: OffloadedFiles | None = OffloadedFiles.KEEP) -> None:
+        """Delete the stream with its ledgers and settings, and release `lock`. Raises `LockError` if it is in use.
+
+        - `files`: what becomes of its offloaded files. With None, its policy must say that (`OffloadedFilesError`).
+        """
         context = self.context
         checks: dict[int, LedgerCheck] = {}
         unfinished: set[int] = set()
@@ -262,6 +272,8 @@ class Stream:
                 await context.ledgers.delete(ledger_id, checks.get(ledger_id, is_unused))
 
         async def clear(life: int) -> None:
+            if files is not OffloadedFiles.KEEP and await self.files.check_deletion(files) is OffloadedFiles.DELETE:
+                await self._delete_all_files()
             await self.offloads.clear(life)
             await self.history.decisions.index.prune()
             await leftovers.clear(self.segments.check_identity)
@@ -275,6 +287,12 @@ class Stream:
             )
         finally:
             await lock.release()
+
+    async def _delete_all_files(self) -> None:
+        """Truncate the offloaded records first, so that an interrupted deletion leaves a readable stream."""
+        if numbers := await self.offloads.numbers():
+            await self.truncation().truncate(DLSN(numbers[-1] + 1, 0, 0))
+            await self._delete_hidden_files()
 
     async def may_be_compacted(self, *, or_merged: bool = False) -> bool:
         """Return whether the stream has a compaction policy, or a compaction or merge of it has ever begun. With
@@ -336,11 +354,12 @@ class Stream:
         is_internal = self.name.startswith(f"{GROUP_LOGS}/")  # a restore reads these logs' truncated segments
         receipts = None if is_internal else CutReceipts(store, context.decisions.discard)
         return Truncation(
-            context.tree, self.paths, context.ledgers, self.records.life, self.producers.preserve, receipts
+            context.tree, self.paths, context.ledgers, self.records.life, self.producers.preserve, receipts, self.files
         )
 
     async def truncate(self, before: DLSN, *, delete: bool = False) -> Retained:
-        """Hide the records before a position; with `delete`, also delete the fully truncated segments."""
+        """Hide the records before a position; with `delete`, also delete the fully truncated segments, and their
+        offloaded files if the policy says so."""
         truncation = self.truncation()
         if before.tag is not None:
             check_position(await self.history.near(before), before)
@@ -349,46 +368,74 @@ class Stream:
                 before = min(before, undecided.position)
         await self.warn_of_unread(before)
         begins = await truncation.truncate(before.tagged(None), frees=delete)
-        return Retained(begins, await truncation.free() if delete else ())
+        deleted = await truncation.free() if delete else ()
+        begins = await self.files.begins(begins)
+        if delete and self.offloads.was_listed and await self.files.choice() is OffloadedFiles.DELETE:
+            await self._delete_hidden_files()
+        return Retained(begins, deleted)
 
     async def release_offloaded(self, segments: Sequence[SegmentMetadata]) -> list[SegmentMetadata]:
         """Delete and return offloaded segments, after storing receipts from which a restore finds their files."""
-        truncation, stream = self.truncation(), await self.settings.describe(self.records)
-        for start in range(0, len(segments), OFFLOADS_PER_RECEIPT):
-            some = segments[start : start + OFFLOADS_PER_RECEIPT]
-            copies = await self.offloads.load(range(some[0].number, some[-1].number + 1))
-            label = replace(stream, offloads=[encode_offloaded(each).decode() for each in copies.values()])
-            await self.context.receipts(policy_of(stream)).store(Label(Kind.RECEIPT, self.paths.namespace, [label], []))
+        truncation = self.truncation()
+        await self.files.store_receipts(segments)
         return await truncation.release(segments)
 
+    async def _delete_hidden_files(self) -> None:
+        """Delete the files of truncated and expired records. A restore must not bring their copies back, so the
+        truncation needs its receipt first."""
+        await self.truncation().ensure_receipt()
+        await self.files.delete_hidden()
+
+    async def truncation_risk(self, before: DLSN) -> str | None:
+        """Say why only the user can decide to truncate at a position; None if nothing speaks against it."""
+        if before.tag is not None:
+            check_position(await self.history.near(before), before)
+        end = after(await self.segments.listed(NEWEST))
+        if before > end:
+            return (
+                f"{position_text(before)} is beyond the end of stream {self.name} ({position_text(end)}), so this "
+                "truncates every completed segment"
+            )
+        if names := await self.overtaken(before):
+            return f"this truncates records of {self.name} that these subscribers have not read: {', '.join(names)}"
+        return None
+
     async def overtaken(self, before: DLSN) -> list[str]:
-        """Return the subscribers that have not read all records that a truncation would hide. It only serves warnings,
-        so it returns none if they cannot be read."""
-        with suppress(BookKeeperError):
-            stored = await Subscriptions(self.context.tree, self.paths, self.history.near)._all_stored()
-            if behind := {name: at for name, at in stored.items() if at is None or at < before}:
-                kept = retained(await self.history.near(DLSN(max(before.segment - 1, 0), 0, 0), ahead=1))
-                if ends := [min(each.end, before) for each in kept if each.completed and each.first < before]:
-                    return sorted(name for name, at in behind.items() if at is None or at < ends[-1])
+        """Return the subscribers that have not read all records that a truncation would hide."""
+        stored = await Subscriptions(self.context.tree, self.paths, self.history.near)._all_stored()
+        if behind := {name: at for name, at in stored.items() if at is None or at < before}:
+            kept = retained(await self.history.near(DLSN(max(before.segment - 1, 0), 0, 0), ahead=1))
+            if ends := [min(each.end, before) for each in kept if each.completed and each.first < before]:
+                return sorted(name for name, at in behind.items() if at is None or at < ends[-1])
         return []
 
     async def warn_of_unread(self, before: DLSN) -> None:
-        if names := await self.overtaken(before):
-            log.warning(
-                "truncating records of %s that these subscribers have not read: %s", self.name, ", ".join(names)
-            )
+        """Name the subscribers that a truncation passes, which the user has decided on."""
+        with suppress(BookKeeperError):
+            if names := await self.overtaken(before):
+                log.warning(
+                    "truncating records of %s that these subscribers have not read: %s", self.name, ", ".join(names)
+                )
 
-    async def purge(self) -> Retained:
-        """Apply the stored retention policy once."""
-        stored = (await self.settings.policy()).retention
+    async def purge(self, retention: RetentionPolicy | None = None) -> Retained:
+        """Apply a retention policy once, by default the stored one."""
+        stored = await self.settings.policy()
 
         async def in_force() -> bool:
-            return (await self.settings.policy()).retention == stored
+            now = await self.settings.policy()
+            is_same = retention is not None or now.retention == stored.retention
+            return is_same and now.offloaded_files == stored.offloaded_files
 
-        return await self.retain(stored or RetentionPolicy(), in_force)
+        return await self.retain(retention or stored.retention or RetentionPolicy(), in_force, stored.offloaded_files)
 
-    async def retain(self, policy: RetentionPolicy, in_force: Callable[[], Awaitable[bool]] | None = None) -> Retained:
-        """Apply a retention policy once. Segments are kept if `in_force()` reports that the policy no longer applies.
+    async def retain(
+        self,
+        policy: RetentionPolicy,
+        in_force: Callable[[], Awaitable[bool]] | None = None,
+        files: OffloadedFiles | None = None,
+    ) -> Retained:
+        """Apply a retention policy once, also to the offloaded files if `files` says so. Nothing is deleted if
+        `in_force()` reports that these no longer apply.
 
         Callers must read the policy after loading the stream, to avoid using that of a deleted stream of the same name.
         """
@@ -399,8 +446,23 @@ class Stream:
                 return False
             return in_force is None or await in_force()
 
+        covers_files = files is OffloadedFiles.DELETE
+        retained = await self._expire(policy, may_delete, covers_files)
+        if covers_files and await self.offloads.numbers() and await may_delete():
+            await self._delete_hidden_files()
+        return retained
+
+    async def _expire(
+        self, policy: RetentionPolicy, may_delete: Callable[[], Awaitable[bool]], covers_files: bool
+    ) -> Retained:
         runtime = self.context.runtime
-        apply = partial(self.truncation().apply, policy, in_force=may_delete, decided=self.history.decided)
+        apply = partial(
+            self.truncation().apply,
+            policy,
+            in_force=may_delete,
+            decided=self.history.decided,
+            covers_files=covers_files,
+        )
         if policy.age_limit is not None:
             await self._complete_expired(policy.age_limit)
         if policy.max_age is None or policy.mode is RetentionMode.NONE:
@@ -438,6 +500,31 @@ async def changing_settings(context: NamespaceContext, stream: Stream | None) ->
         yield
 
 
+async def check_no_files(context: NamespaceContext, name: str) -> None:
+    """Raise `Unsupported` if a rename would drop the list of truncated files that the user may want deleted."""
+    if await context.offloads(name).numbers():
+        choice = (await context.settings(name).policy()).offloaded_files
+        if choice is not OffloadedFiles.KEEP and not await context.offloads(name).load():
+            raise Unsupported(
+                f"stream {name} cannot be renamed: it lists offloaded files of truncated records. Choose "
+                "`bookkeeper stream policy --offloaded-files` keep, or delete and then run `bookkeeper stream purge`"
+            )
+
+
+async def check_unused_name(context: NamespaceContext, old: str, new: str) -> None:
+    """Raise `UnsafeOperationError` if a renamed stream would accept the positions of an earlier stream named `new`.
+
+    Only segments that are written after the rename get the tags that tell the two apart (spec streams §5.6).
+    """
+    if await context.logs.exists(new):
+        return  # the rename fails, or resumes one that has passed this check
+    if await context.logs.max_segment(old) and await is_retired(context.tree, context.logs.paths(new)):
+        raise UnsafeOperationError(
+            f"an earlier stream may have been named {new}, and readers that resume at its saved positions would skip "
+            f"records of {old}. Choose another name, or discard those positions and pass reuse_name=True (--reuse-name)"
+        )
+
+
 async def rename_stream(
     context: NamespaceContext, old: str, new: str, lock_timeout: float | None, prepare: BeforeRename
 ) -> None:
@@ -466,7 +553,6 @@ async def rename_stream(
                 f"stream {old} cannot be renamed yet: compaction has replaced too many ledgers; wait for its grace "
                 "period or lower it, and run `bookkeeper stream maintain`"
             )
-        was_used = await is_retired(context.tree, target)
         await prepare(context, source.name, target.name)
         await context.logs.rename(old, new, lock.member)
         with suppress(BookKeeperError):  # the rename has succeeded, and the stream's next label shows it too
@@ -474,9 +560,5 @@ async def rename_stream(
             is_same = [*(await renamed.segments.listed(NEWEST))[-1:]] == [*newest[-1:]]  # else their segments tell
             action = Action.RENAME if is_same else Action.SETTINGS
             await context.decisions.store(Decision(action, [*before, await renamed.describe()]))
-        if was_used:
-            log.warning(
-                "an earlier stream may have been named %s: discard its saved positions, which this one accepts", new
-            )
     finally:
         await lock.release()

@@ -218,9 +218,14 @@ class Ledgers(Operations):
     def why(self, ledger_id: int, entry_id: int | None = None, *, timeout: float | None = None) -> EntryDiagnosis:
         """Explain why an entry, by default the last one, can or cannot be read. Raises `NotFoundError`."""
     def plan_delete(
-        self, ledger_ids: Collection[int], *, missing_ok: bool = False, timeout: float | None = None
+        self,
+        ledger_ids: Collection[int],
+        *,
+        missing_ok: bool = False,
+        ignore_stream: bool = False,
+        timeout: float | None = None,
     ) -> DeletionPlan:
-        """Read the ledgers to delete. Raises `NotFoundError` for an unknown id, unless `missing_ok` is set."""
+        """Read the ledgers to delete."""
     def delete(self, plan: DeletionPlan, *, timeout: float | None = None) -> None:
         """Delete the planned ledgers. Bookies reclaim the space at a later garbage collection."""
 

@@ -4,7 +4,7 @@ import builtins
 from collections.abc import Iterable, Sequence
 from datetime import datetime
 
-from .. import GroupInfo, GroupSummary, Produced, StoredUser, TopicInfo, TopicRecord, TransactionInfo
+from .. import GroupInfo, GroupSummary, OffloadedFiles, Produced, StoredUser, TopicInfo, TopicRecord, TransactionInfo
 from ..client.arguments import Payload
 from ..streams.reading.starts import Start
 from ..streams.writing.arguments import HeadersArgument
@@ -75,6 +75,7 @@ class TopicAdmin(Operations):
         partitions: int | None = None,
         configs: Configs | None = None,
         replication_factor: int | None = None,
+        offloaded_files: OffloadedFiles | str | None = None,
         timeout: float | None = None,
     ) -> Topic:
         """Add partitions to a topic or change its configurations, and return it. Idempotent."""
@@ -85,7 +86,14 @@ class TopicAdmin(Operations):
         """Let `cleanup.policy=compact` take effect for topics that got it under release 0.2.0. Idempotent."""
     def identify(self, name: str, *, timeout: float | None = None) -> Topic:
         """Return a topic with its id, assigning one to a stream that no client has used as a topic yet."""
-    def delete(self, topic: str | Topic, *, force: bool = False, timeout: float | None = None) -> None:
+    def delete(
+        self,
+        topic: str | Topic,
+        *,
+        force: bool = False,
+        offloaded_files: OffloadedFiles | str | None = None,
+        timeout: float | None = None,
+    ) -> None:
         """Delete a topic with its streams and records. The offsets that groups have committed for it become void."""
 
 class GroupAdmin(Operations):

@@ -74,7 +74,7 @@ class BookKeeperCalls(Wrapper):
         timeout: float | None = None,
     ) -> LedgerReader:
         """Fence the ledger's writer, close the ledger and open it for reading."""
-    def delete_ledger(self, ledger_id: int, *, timeout: float | None = None) -> None:
+    def delete_ledger(self, ledger_id: int, *, ignore_stream: bool = False, timeout: float | None = None) -> None:
         """Delete a ledger, if it exists. Bookies reclaim its space at a later garbage collection."""
     def list_ledgers(self, *, timeout: float | None = None) -> BlockingIterator[int]:
         """Iterate over all ledger ids in ascending order. `timeout` applies to each item."""

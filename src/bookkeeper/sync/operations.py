@@ -109,5 +109,6 @@ def _like(method: Callable[..., Any], call: Any, doc: str | None = None) -> Any:
     call.__doc__ = doc or method.__doc__
     result = re.sub(r"^Opening\[(.*)]$", r"\1", str(signature.return_annotation))
     result = re.sub(r"^AsyncGenerator\[(.*), None]$", r"BlockingIterator[\1]", result)
-    call.__signature__ = inspect.Signature([*signature.parameters.values(), timeout], return_annotation=result)
+    parameters = sorted([*signature.parameters.values(), timeout], key=lambda each: each.kind)  # `**kwargs` come last
+    call.__signature__ = inspect.Signature(parameters, return_annotation=result)
     return call

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from datetime import datetime
+from typing import Any
 
 from .. import (
     EARLIEST,
@@ -10,6 +11,7 @@ from .. import (
     Collected,
     Compacted,
     Maintained,
+    OffloadedFiles,
     Record,
     Retained,
     RetentionPolicy,
@@ -52,6 +54,7 @@ class NamespaceCalls(Wrapper):
         missing_ok: bool = False,
         lock_timeout: float | None = 30.0,
         ignore_topic: bool = False,
+        offloaded_files: OffloadedFiles | str | None = None,
         timeout: float | None = None,
     ) -> None:
         """Delete a stream and its ledgers, waiting up to `lock_timeout` seconds for its writer to leave."""
@@ -62,6 +65,7 @@ class NamespaceCalls(Wrapper):
         *,
         lock_timeout: float | None = 30.0,
         ignore_topic: bool = False,
+        reuse_name: bool = False,
         timeout: float | None = None,
     ) -> None:
         """Rename a stream, waiting up to `lock_timeout` seconds for its writer to leave."""
@@ -86,8 +90,8 @@ class NamespaceCalls(Wrapper):
     ) -> DLSN:
         """Return the position of the first record at or after `txid` or `time`, else the end of the stream."""
     def verify(self, name: str, *, timeout: float | None = None) -> BlockingIterator[CheckedSegment]:
-        """Read a stream's ledgers, compare them with the metadata, and yield a result for each segment. `timeout`
-        applies to each item."""
+        """Read a stream's ledgers and offloaded files, compare them with the metadata, and yield each segment's result.
+        `timeout` applies to each item."""
     def recover(
         self, name: str, *, lock_timeout: float | None = 30.0, drop_missing: bool = False, timeout: float | None = None
     ) -> None:
@@ -102,7 +106,7 @@ class NamespaceCalls(Wrapper):
     ) -> None:
         """Call `maintain` every `interval` seconds until cancelled."""
     def truncate(
-        self, name: str, before: DLSN | str, *, delete: bool = False, timeout: float | None = None
+        self, name: str, before: DLSN | str, *, delete: bool = False, force: bool = False, timeout: float | None = None
     ) -> Retained:
         """Hide the records before a position from all readers, including offloaded records."""
     def purge(self, name: str, policy: RetentionPolicy | None = None, *, timeout: float | None = None) -> Retained:
@@ -141,9 +145,33 @@ class NamespaceCalls(Wrapper):
     def schema(self, name: str, *, timeout: float | None = None) -> StreamSchema | None:
         """Return a stream's row schema, or None if it has none or does not exist. Raises `StreamMetadataError`."""
     def set_policy(
-        self, policy: StreamPolicy, name: str | None = None, *, ignore_topic: bool = False, timeout: float | None = None
+        self,
+        policy: StreamPolicy,
+        name: str | None = None,
+        *,
+        replace: bool = False,
+        ignore_topic: bool = False,
+        encoded: bool = False,
+        timeout: float | None = None,
     ) -> None:
-        """Replace the stored policy of a stream, or the namespace's default policy if `name` is None."""
+        """Store the whole policy of a stream, or the namespace's default policy if `name` is None."""
+    def update_policy(
+        self,
+        name: str | None = None,
+        *,
+        ignore_topic: bool = False,
+        encoded: bool = False,
+        timeout: float | None = None,
+        **changes: Any,
+    ) -> None:
+        """Change single fields of a stream's policy, or of the namespace's if `name` is None, and keep all others."""
+    def archives(self, *, timeout: float | None = None) -> Sequence[str]:
+        """Return the addresses below which offloaded files may be written, read and deleted."""
+    def add_archive(self, address: str, *, timeout: float | None = None) -> None:
+        """Allow offloaded files below a directory or URI. Servers then open them with their own permissions, so the
+        role `write` may not call this. Idempotent. Raises `ConfigurationError` for an invalid address."""
+    def remove_archive(self, address: str, *, timeout: float | None = None) -> None:
+        """Undo `add_archive`. The files stay, but their records cannot be read meanwhile. Raises `NotFoundError`."""
     def info(self, name: str, *, timeout: float | None = None) -> StreamInfo:
         """Return a stream's metadata. Raises `StreamNotFoundError`."""
     def list(self, prefix: str = "", *, recursive: bool = False, timeout: float | None = None) -> BlockingIterator[str]:
@@ -167,6 +195,7 @@ class NamespaceCalls(Wrapper):
         reopen: bool = False,
         reopen_timeout: float | None = 300.0,
         ignore_topic: bool = False,
+        encoded: bool = False,
         timeout: float | None = None,
     ) -> StreamWriter:
         """Become the exclusive writer of a stream."""
@@ -240,6 +269,7 @@ class StagedSegmentCalls(Wrapper):
         *,
         txids: Sequence[int] | None = None,
         as_sets: bool = False,
+        encoded: bool = False,
         timeout: float | None = None,
     ) -> None:
         """Add records to this unpublished segment. Call `finish` to wait until they are stored."""

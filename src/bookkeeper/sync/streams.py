@@ -53,7 +53,6 @@ from ..streams.writing.arguments import (
     HeadersArgument,
     Omitted,
     checked_batch,
-    checked_payload,
     checked_record,
     checked_txid,
 )
@@ -341,9 +340,10 @@ class StreamWriter(StreamWriterCalls):
         timeout: float | None = None,
     ) -> DLSN:
         """Append a record, wait for its acknowledgement, and return its position."""
-        data = checked_record(payload, key, headers, timestamp, self._writer.core.keyed)
-        if self._writer.core.schema is not None or self._writer.core.needs_keys:
-            self._writer.core.checked_row(data)
+        core = self._writer.core
+        data = checked_record(payload, key, headers, timestamp, core.keyed, core.check_payload)
+        if core.schema is not None or core.needs_keys:
+            core.checked_row(data)
         return self._write(_RecordPost(self._queue, [data], checked_txid(txid)), Deadline(timeout)).first
 
     def append_batch(
@@ -356,7 +356,7 @@ class StreamWriter(StreamWriterCalls):
         timeout: float | None = None,
     ) -> Positions:
         """Append consecutive records, wait until all are acknowledged, and return their positions."""
-        copied, wanted = checked_batch(payloads, txid, txids, as_sets)
+        copied, wanted = checked_batch(payloads, txid, txids, as_sets, self._writer.core.check_payload)
         if self._writer.core.schema is not None or self._writer.core.needs_keys:
             copied = list(map(self._writer.core.checked_row, copied))
         if not copied:
@@ -376,7 +376,8 @@ class StreamWriter(StreamWriterCalls):
 
         Raises `BackpressureError` if `pending_bytes` are unacknowledged. A call that raises appends nothing.
         """
-        post = self._single(checked_record(payload, key, headers, timestamp, self._writer.core.keyed), txid)
+        core = self._writer.core
+        post = self._single(checked_record(payload, key, headers, timestamp, core.keyed, core.check_payload), txid)
         self._queue.post(post)
         return post.future
 
@@ -391,7 +392,8 @@ class StreamWriter(StreamWriterCalls):
         timeout: float | None = None,
     ) -> concurrent.futures.Future[DLSN]:
         """Like `append_nowait`, but wait up to `timeout` seconds for capacity."""
-        post = self._single(checked_record(payload, key, headers, timestamp, self._writer.core.keyed), txid)
+        core = self._writer.core
+        post = self._single(checked_record(payload, key, headers, timestamp, core.keyed, core.check_payload), txid)
         self._queue.post_blocking(post, Deadline(timeout))
         return post.future
 
@@ -404,11 +406,7 @@ class StreamWriter(StreamWriterCalls):
         count = 0
         last: Post | None = None
         new_post, deadline = partial(_RecordPost, self._queue), partial(Deadline, timeout)
-        checked = (
-            checked_payload
-            if self._writer.core.schema is None and not self._writer.core.needs_keys
-            else self._writer.core.checked_row
-        )
+        checked = self._writer.core.item_check()
         for post in self._queue.post_all(payloads, checked, new_post, deadline):
             count += 0 if last is None else last.entries  # final only once the next post exists
             last = post

@@ -28,7 +28,7 @@ from ..streams.names.paths import LogPaths, check_layout, parse_max_segment
 from ..streams.operations import Streams
 from ..streams.reading.starts import EARLIEST
 from ..streams.retention.choice import RetentionMode, RetentionPolicy
-from ..streams.retention.policies import StreamPolicy, decode_policy, encode_policy
+from ..streams.retention.policies import OFFLOADED_FILES, StreamPolicy, decode_policy, encode_policy
 from ..streams.rows.schema import SCHEMA
 from .adoptions import describe_stream
 from .configs import configured_settings
@@ -297,8 +297,8 @@ def _settings_of(
     if first is not None and topic.grown:  # its policy was set on the stream, so no configuration records it
         own = encode_policy(decode_policy(first, topic.name), own)
     settings = configured_settings(topic, own, model, default)
-    if first is not None and SCHEMA in first:
-        settings[SCHEMA] = first[SCHEMA]
+    if first is not None:
+        settings |= {key: first[key] for key in (SCHEMA, OFFLOADED_FILES) if key in first}
     settings[DESCRIPTION] = describe_topic(topic)
     policy = decode_policy(settings, partition.stream)
     if topic.name == OFFSETS_TOPIC:

@@ -10,6 +10,7 @@ from dataclasses import replace
 from functools import partial
 
 from ..errors import BookKeeperError, ConfigurationError, StreamMetadataError
+from ..streams.features import Feature
 from ..streams.formats.keyed import Codec
 from ..streams.guards import Guards
 from ..streams.names.naming import stream_name
@@ -21,6 +22,7 @@ from .admission import Admission
 from .catalog import ONLY_PARTITION_0, Topics
 from .errors import TopicError, TopicExistsError
 from .groups import read_groups
+from .members import exclude_old_brokers
 from .topic import OFFSETS_TOPIC, Origin, Topic, described_topic
 
 log = logging.getLogger(__name__)
@@ -112,11 +114,22 @@ class TopicGuards(Guards):
             if policy.compaction != own.compaction and not topic.adopted:
                 raise ConfigurationError(
                     f"{partition}, whose cleanup.policy controls compaction: change that and its other settings with "
-                    f"`topic alter`. To keep them in set_policy, start from namespace.policy(name). {_OVERRIDE}"
+                    f"`topic alter`. To change another field and keep them, call update_policy. {_OVERRIDE}"
                 )
             if drops_keys:
                 raise ConfigurationError(f"{partition}, whose consumers need the codec kv1. {_OVERRIDE}")
         return policy
+
+    async def with_topic_limits(self, stream: str, own: StreamPolicy) -> StreamPolicy:
+        stream = stream_name(stream)
+        topic = None if own.retention is None else await self._catalog.get(stream.partition("/")[0])
+        if topic is None or stream not in topic.streams:
+            return own
+        applied = await self._catalog.policy(topic, topic.streams.index(stream))
+        return replace(own, retention=applied.retention)
+
+    async def prepare_compaction(self) -> None:
+        await exclude_old_brokers(self._namespace, Feature.COMPACTION)
 
     def attach(self, stream: Stream, writer: StreamWriter) -> None:
         with suppress(StreamMetadataError):

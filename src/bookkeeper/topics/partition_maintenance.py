@@ -81,29 +81,25 @@ class PartitionMaintenance:
     async def _purge(self, written: Written) -> float:
         """Apply a partition's retention policy, and return the seconds until the next segment can expire."""
         stream = await Stream.load(self._context, self._name)
-        policy = (await self._catalog.policy(self._topic, self._index)).retention
+        stored = await self._catalog.policy(self._topic, self._index)
+        policy = stored.retention
         if policy is None or policy.mode is RetentionMode.NONE:
             return math.inf
         await self._watch("segments", stream.segment_changes())
         only_by_age = policy.max_age is not None and policy.max_bytes is None
         if not only_by_age:  # a subscriber may hold segments during this purge, and leave before the check below
             await self._watch("subscribers", stream.context.tree.watch_children(stream.paths.subscribers))
-        number, size = written() or (0, 0)
-
-        async def with_open_segment(policy: RetentionPolicy | None) -> RetentionPolicy | None:
-            """Return the retention policy with its size limit reduced by the open segment, which Kafka counts too."""
-            if policy is None or policy.keep_bytes is None:
-                return policy
-            listed = await stream.segments.listed(Focus(number))
-            is_open = any(each.number == number and not each.completed for each in listed)
-            return replace(policy, keep_bytes=max(policy.keep_bytes - size * is_open, 0))
+        with_open_segment = partial(_with_open_segment, stream, *(written() or (0, 0)))
 
         async def in_force() -> bool:
-            now = await with_open_segment((await self._catalog.policy(self._topic, self._index)).retention)
-            return await self._is_current() and now == applied
+            now = await self._catalog.policy(self._topic, self._index)
+            is_same = await with_open_segment(now.retention) == applied
+            return await self._is_current() and is_same and now.offloaded_files == stored.offloaded_files
 
         applied = await with_open_segment(policy) or policy
-        await stream.retain(applied, in_force)
+        await stream.retain(applied, in_force, stored.offloaded_files)
+        if await stream.offloads.numbers():
+            return 0  # neither the copies' ages nor the progress of the offload job are watched
         if not only_by_age and await stream.truncation().unread() is not None:
             return 0  # a subscriber may be holding segments, and its progress is not watched
         segments = [*await _ends(stream, policy)]
@@ -111,6 +107,17 @@ class PartitionMaintenance:
         if newest_truncated and not await stream.context.ledgers.size_of(segments[0]):
             del segments[0]  # only its record is left, which always stays
         return _seconds_left(segments, policy, self._context.ledgers.clock.cached().latest, written() is not None)
+
+
+async def _with_open_segment(
+    stream: Stream, number: int, size: int, policy: RetentionPolicy | None
+) -> RetentionPolicy | None:
+    """Return a retention policy with its size limit reduced by the open segment, which Kafka counts too."""
+    if policy is None or policy.keep_bytes is None:
+        return policy
+    listed = await stream.segments.listed(Focus(number))
+    is_open = any(each.number == number and not each.completed for each in listed)
+    return replace(policy, keep_bytes=max(policy.keep_bytes - size * is_open, 0))
 
 
 async def _ends(stream: Stream, policy: RetentionPolicy) -> Sequence[SegmentMetadata]:

@@ -8,6 +8,8 @@ A read hands stored entries to a `Converter`. The segment cursor decides where t
 
 A long segment list is loaded only at both ends, so that a takeover does not cost more for an old partition. A read in
 the gap between them loads more. While the list only grows, as in a takeover, its old end is not loaded again.
+
+Offsets that are missing after offloaded records are *lost*. A read passes them, like those that compaction has removed.
 """
 
 from __future__ import annotations
@@ -31,6 +33,7 @@ from ..errors import (
     MetadataUnavailableError,
     NoSuchEntryError,
     NoSuchLedgerError,
+    StreamNotFoundError,
     StreamStateError,
 )
 from ..metadata.walking import gather_bounded
@@ -210,6 +213,9 @@ class PartitionReader:
         self._ends: Sequence[SegmentMetadata] = ()
         """The latest result of `History.ends`. Empty once a completed segment may have changed since."""
         self._sizes = _Sizes()
+        self._lost: list[range] = []
+        """The lost offsets that reads have found."""
+        self._following_mark: TaskScope | None = None
         self._closed = False
 
     @property
@@ -239,6 +245,8 @@ class PartitionReader:
 
     async def close(self) -> None:
         self._closed = True
+        if self._following_mark is not None:
+            await self._following_mark.close()
         await self._stop_tailing()
         await self._cache_reader(None)
 
@@ -331,10 +339,25 @@ class PartitionReader:
         self.end, self._ends = max(self.end, 0 if last is None else last.sequence_id + last.records), ends
         if self.loaded and self.transactional:
             self._on_change()  # at once, so that no undecided record passes for a stable one
+        self._follow_mark()
         await self._tail(last if native else None)
         self.loaded = True
         if before != (True, self.start, segments[-2:]):
             self._on_change()
+
+    def _follow_mark(self) -> None:
+        """Watch the truncation mark of an offloaded partition. No listing shows that its oldest files have expired."""
+        stream = self.stream
+
+        async def follow() -> None:
+            async with aclosing(self._context.tree.watch(stream.paths.truncation(stream.records.life))) as changes:
+                async for _ in changes:
+                    with suppress(StreamNotFoundError):  # `follow` reports it
+                        await self.refresh()
+
+        if stream.offloads.was_listed and self._following_mark is None and not self._closed:
+            self._following_mark = TaskScope(self._context.runtime, f"truncation of {self.name}")
+            self._following_mark.spawn(self._repeat(f"watching {self.name}", follow, 1.0), name="watch")
 
     async def _find_start(self, segments: Sequence[SegmentMetadata], first: SegmentMetadata | None) -> None:
         """If the oldest ledger is unreadable, the start of its segment stands in until a consumer needs that ledger."""
@@ -517,6 +540,10 @@ class PartitionReader:
         - `stable`: the last stable offset, to read only committed records.
         """
         listed = await self._segment_with(offset)
+        if _lacks(listed, offset) and (lost := await self._lost_at(offset)) is not None:
+            skipping = begin(SegmentRead(listed, offset, self._epoch_of(listed), self._keyed, ALL_VISIBLE))
+            skipping.skip_to(lost.stop)
+            return skipping
         cursor = self.stream.history.cursor(listed)
 
         async def read() -> C:
@@ -567,7 +594,20 @@ class PartitionReader:
         elif not segment.stored_records or await add_entries(await self._stored_entries(cursor)):
             converter.skip_to(segment.sequence_id + segment.records)  # compaction has removed the rest
 
+    async def _lost_at(self, offset: int) -> range | None:
+        """Return the lost offsets that include this one, if any. Each range is reported when it is first found."""
+        if offset < self.start:
+            return None
+        if not any(offset in each for each in self._lost):
+            for gap in await self.stream.history.gaps():
+                if gap not in self._lost:
+                    self._lost.append(gap)
+                    text = "consumers of %s skip the offsets %d to %d, which were deleted before they were offloaded"
+                    log.warning(text, self.name, gap[0], gap[-1])
+        return next((each for each in self._lost if offset in each), None)
+
     async def _segment_with(self, offset: int) -> SegmentMetadata:
+        """Return the segment that holds an offset, or the one before it if the offset is lost."""
         for refreshed in (False, True):
             if refreshed:
                 await self.refresh()
@@ -579,6 +619,8 @@ class PartitionReader:
                 if segment.completed and offset < segment.sequence_id + segment.records:
                     return segment
                 if not segment.completed and segment.number == self._last_entry[0]:
+                    return segment
+                if self._gap_at(offset) is not None and await self._lost_at(offset) is not None:
                     return segment
         raise StreamStateError(f"no segment holds offset {offset}; run `bookkeeper stream verify`")
 
@@ -635,6 +677,12 @@ class PartitionReader:
             await self._archives.put(segment.ledger_id, converter.offset, cursor)
         else:
             await cursor.entries.aclose()
+
+
+def _lacks(segment: SegmentMetadata, offset: int) -> bool:
+    """Return whether a segment that starts at or before an offset has no retained record there."""
+    is_beyond = segment.completed and offset >= segment.sequence_id + segment.records
+    return is_beyond or segment.truncation is Truncation.TRUNCATED
 
 
 def _continued(ends: Sequence[SegmentMetadata], newest: Sequence[SegmentMetadata]) -> Sequence[SegmentMetadata]:

@@ -12,14 +12,17 @@ from functools import partial
 
 from ..client.opening import Opening
 from ..errors import UnsafeOperationError
+from ..metadata.walking import gather_bounded
 from ..streams.operations import Streams
 from ..streams.reading.starts import Start
-from .catalog import Topics
+from ..streams.retention.choice import OffloadedFiles, checked_choice
+from .catalog import CONCURRENT_STREAMS, Topics
 from .configs import checked_configs, config_warnings, default_configs
 from .consumer import TopicConsumer, TopicRecord
 from .errors import TopicExistsError, TopicNotFoundError
 from .groups import read_groups
 from .members import Node, read_brokers
+from .offloaded_files import offloaded_partitions
 from .offsets import VISIBLE_AFTER_SECONDS, partition_offsets
 from .producer import TopicProducer
 from .topic import Configs, Topic
@@ -49,11 +52,13 @@ class TopicInfo:
     partitions: Sequence[PartitionInfo]
     offline: Sequence[int]
     """The partitions that no broker serves."""
+    missing: int = 0
+    """The offsets after offloaded records that retention deleted before they had a file, up to release 0.7.0."""
 
     @property
     def records(self) -> int:
         """The number of retained offsets. A compacted topic has fewer records."""
-        return sum(each.end - each.start for each in self.partitions)
+        return sum(each.end - each.start for each in self.partitions) - self.missing
 
 
 class TopicAdmin:
@@ -79,7 +84,10 @@ class TopicAdmin:
             PartitionInfo(index, topic.stream(index), leaders[index], *offsets)
             for index, offsets in enumerate(await partition_offsets(self._namespace, topic))
         ]
-        return TopicInfo(topic, partitions, offline_partitions(topic, brokers))
+        missing = 0
+        for stream in await offloaded_partitions(self._namespace.context, topic):
+            missing += sum(map(len, await stream.history.gaps()))
+        return TopicInfo(topic, partitions, offline_partitions(topic, brokers), missing)
 
     async def configs(self, name: str) -> dict[str, str]:
         """Return all configurations in effect, as brokers report them. Raises `TopicNotFoundError`."""
@@ -163,20 +171,34 @@ class TopicAdmin:
         partitions: int | None = None,
         configs: Configs | None = None,
         replication_factor: int | None = None,
+        offloaded_files: OffloadedFiles | str | None = None,
     ) -> Topic:
         """Add partitions to a topic or change its configurations, and return it. Idempotent.
 
         - `partitions`: the new total. Keys then map to other partitions than before.
         - `configs`: the configurations to set. None resets one to its default; those not named are kept.
+        - `offloaded_files`: `"delete"` lets retention, truncation and deletion remove offloaded files, and `"keep"`
+          lets the files outlive them.
 
         Raises `TopicNotFoundError`, `InvalidPartitionsError`, `InvalidTopicConfigError`, `TopicLimitError`.
         """
+        choice = checked_choice(offloaded_files)
         changes, topic = checked_configs(configs or {}), await self._existing(name)
         if partitions is not None and partitions != topic.partitions:
             topic = await self._catalog.add_partitions(name, partitions)
         if replication_factor is not None:
             await self._catalog.declare_replication_factor(await self.identify(name), replication_factor)
-        return _warned(await self._catalog.configure(name, lambda _: changes)) if changes else topic
+        if choice is OffloadedFiles.KEEP:  # in this order, no file expires by a limit that is not meant for it
+            await self._store_choice(topic.streams, choice)
+        if changes:
+            topic = _warned(await self._catalog.configure(name, lambda _: changes))
+        if choice is OffloadedFiles.DELETE:
+            await self._store_choice(topic.streams, choice)
+        return topic
+
+    async def _store_choice(self, streams: Sequence[str], choice: OffloadedFiles) -> None:
+        store = partial(self._namespace.update_policy, offloaded_files=choice)
+        await gather_bounded(store, streams, CONCURRENT_STREAMS)
 
     async def awaiting_compaction(self, names: Sequence[str] = ()) -> builtins.list[Topic]:
         """Return the topics for `enable_compaction`: the named ones, or else all that request compaction but do not
@@ -200,15 +222,20 @@ class TopicAdmin:
         await self._catalog.adopt([name])
         return (await self._catalog.stored()).get(name) or await self._existing(name)
 
-    async def delete(self, topic: str | Topic, *, force: bool = False) -> None:
+    async def delete(
+        self, topic: str | Topic, *, force: bool = False, offloaded_files: OffloadedFiles | str | None = None
+    ) -> None:
         """Delete a topic with its streams and records. The offsets that groups have committed for it become void.
 
         - `topic`: a name, or the result of `identify`, which protects a later topic of the same name.
         - `force`: delete it although a running group consumes it.
+        - `offloaded_files`: `"keep"` or `"delete"`. Default: what `alter` or the namespace's policy has chosen.
 
-        Raises `TopicNotFoundError`, `UnsafeOperationError`. After `NotOwnerError` or `LockError`, clients no longer see
-        the topic, but a writer or subscriber still uses one of its streams: stop it and repeat the call.
+        Raises `TopicNotFoundError`; `UnsafeOperationError` for a running group, and for offloaded files that nothing
+        decides about or that cannot be deleted. After `NotOwnerError` or `LockError`, clients no longer see the topic,
+        but a writer or subscriber still uses one of its streams: stop it and repeat the call.
         """
+        choice = checked_choice(offloaded_files)
         name, topic_id = (topic, None) if isinstance(topic, str) else (topic.name, topic.id or None)
         if not force and await self._consumers(name):
             await asyncio.sleep(VISIBLE_AFTER_SECONDS)  # they may just have left
@@ -216,7 +243,18 @@ class TopicAdmin:
                 raise UnsafeOperationError(
                     f"topic {name} is being consumed by group {', '.join(groups)}: stop the consumers, or pass force"
                 )
+        if choice is not None:
+            await self._choose_for_deletion(name, topic_id, choice)
         await self._catalog.delete(name, topic_id=topic_id)
+
+    async def _choose_for_deletion(self, name: str, topic_id: str | None, choice: OffloadedFiles) -> None:
+        """Store the choice in the offloaded partitions, because any process may finish the deletion."""
+        topic = await self.identify(name)
+        if topic_id in (None, topic.id):
+            streams = await offloaded_partitions(self._namespace.context, topic)
+            for stream in streams:
+                await stream.files.check_deletion(choice)
+            await self._store_choice([each.name for each in streams], choice)
 
     async def _consumers(self, name: str) -> builtins.list[str]:
         """Return the groups that have a member assigned to one of a topic's partitions."""

@@ -12,11 +12,11 @@ from bookkeeper.config import ClientConfiguration
 from bookkeeper.doctor.namespaces import orphans
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.streams.compaction.compactor import Compactor
-from bookkeeper.streams.formats.keyed import encode_keyed
 from bookkeeper.streams.policies.writing import Visibility, WritePolicy
 from bookkeeper.streams.segments import abandoned
 from bookkeeper.streams.topics import Topics
 from bookkeeper.streams.writing.segment_writer import SegmentWriter
+from tests.support.archives import expire_like_0_7, files_in, offload
 from tests.support.formats import forget_format_level
 from tests.support.waiting import until
 from tests.unit.streams.test_orphans import leave_ledger
@@ -65,7 +65,7 @@ async def test_the_segments_of_dead_writers_are_completed(op, ns, monkeypatch):
     writer = await ns.open_writer("s")
     await writer.append(b"lost with its ledger")
     await writer.abort()
-    await ns.client.delete_ledger((await ns.info("s")).segments[-1].ledger_id)
+    await ns.client.delete_ledger((await ns.info("s")).segments[-1].ledger_id, ignore_stream=True)
     await (await op.advice("segment-ledger-missing")).run("stream recover", STREAM="s")
     await op.cured()
     assert await records(ns, "s") == ENTRIES
@@ -86,6 +86,48 @@ async def test_a_namespace_of_an_earlier_release_merges_after_one_command(op, ns
     assert (len((await ns.info("s")).segments), await records(ns, "s")) == (2, ENTRIES[:3])
 
 
+async def write_segments(ns, name):
+    for entry in ENTRIES:
+        async with ns.open_writer(name, create=True) as writer:
+            await writer.append(entry)
+
+
+@follows("retention-limit-unused")
+async def test_a_limit_without_a_mode_is_turned_on(op, ns):
+    await write_segments(ns, "s")
+    await ns.update_policy("s", mode="none", max_bytes=1)
+    await (await op.advice("retention-limit-unused")).run("stream policy", STREAM="s")
+    await op.cured()
+    await op.run("stream maintain")
+    assert await records(ns, "s") == ENTRIES[-1:]
+
+
+@follows("archive-not-allowed", "offload-gap", "offloaded-files-undecided", "offloaded-files-undeleted")
+async def test_an_archive_is_allowed_and_later_deleted(op, ns):
+    await write_segments(ns, "s")
+    await offload(ns, "s", archive := op.root / "archive", [1, 2])
+    await op.run("stream archives --remove", archive)
+    await (await op.advice("archive-not-allowed")).run("stream archives")
+    assert await records(ns, "s") == ENTRIES
+    await expire_like_0_7(ns, "s", 5)
+    await (await op.advice("offload-gap")).run("stream truncate", STREAM="s", POSITION="5/0/0")
+    await (await op.advice("offloaded-files-undecided")).run("stream policy", STREAM="s", CHOICE="delete")
+    await (await op.advice("offloaded-files-undeleted")).run("stream purge", STREAM="s")
+    await op.cured()
+    assert (await records(ns, "s"), files_in(archive)) == (ENTRIES[4:], [])
+
+
+@follows("offload-overdue")
+async def test_retention_stops_waiting_for_an_offload(op, ns):
+    await write_segments(ns, "s")
+    await offload(ns, "s", archive := op.root / "archive", [1])
+    await op.run("stream policy s --max-bytes 1")
+    await (await op.advice("offload-overdue")).run("stream policy", STREAM="s")
+    await op.run("stream maintain")
+    await op.cured()
+    assert (await records(ns, "s"), files_in(archive)) == (ENTRIES[-1:], [])
+
+
 @follows("formats-outdated")
 async def test_a_cluster_of_an_earlier_release_gets_the_current_formats(op, ns):
     await forget_format_level(ns.client)
@@ -101,7 +143,9 @@ async def test_a_partition_gets_a_last_record_again(op, ns, monkeypatch):
     await op.run("topic create t --partitions 3 --config cleanup.policy=compact --config delete.retention.ms=0")
     for index, values in enumerate([(b"v", b"v", None), (None, b"v", b"v"), (None,)]):
         async with ns.open_writer(f"t/{index}") as writer:
-            await writer.append_batch([encode_keyed(value, b"%d" % at) for at, value in enumerate(values)])
+            await writer.append_batch(
+                [bookkeeper.KeyedRecord(value, b"%d" % at).encode() for at, value in enumerate(values)]
+            )
 
         async def tombstone_is_gone(name=f"t/{index}", values=values):
             await ns.compact(name)
@@ -154,7 +198,7 @@ async def test_a_group_past_the_end_skips_no_new_record(op, ns):
     kafka = pytest.importorskip("confluent_kafka")
     await op.run("topic create t")
     async with ns.open_writer("t/0") as writer:
-        await writer.append(encode_keyed(b"unread", b"key"))
+        await writer.append(bookkeeper.KeyedRecord(b"unread", b"key").encode())
     await (await op.advice("partitions-offline")).start("broker", "--port", port := free_port())
     await op.gone("partitions-offline")
     with closing(kafka.Consumer({"bootstrap.servers": f"127.0.0.1:{port}", "group.id": "g"})) as consumer:

@@ -175,7 +175,7 @@ async def test_the_streams_policy_follows_the_topic(k):
 
     await k.create(**EAGER), await k.topics.add_partitions("t", 2)
     assert (await policy()).max_lag == 1
-    await k.ns.set_policy(StreamPolicy(codec=Codec.KV1), "t/1", ignore_topic=True)
+    await k.ns.set_policy(StreamPolicy(codec=Codec.KV1), "t/1", ignore_topic=True, replace=True)
     assert (await policy()).max_lag == 1
     await configure_as_old_release(k, {"min.compaction.lag.ms": "soon"})
     assert (await policy(), cleaner(k).failing, await put(k, "a")) == (None, {"t/0", "t/1"}, 0)

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 async def lose_open_segment(k):
     k.brokers.kill("k1")
     k.sim.cluster.expire_session("k1")
-    await k.ns.client.delete_ledger((await k.ns.info(LOG)).segments[-1].ledger_id)
+    await k.ns.client.delete_ledger((await k.ns.info(LOG)).segments[-1].ledger_id, ignore_stream=True)
     await k.ns.recover(LOG, drop_missing=True)
 
 

@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from bookkeeper import EARLIEST
 from bookkeeper.broker.errors import Code
 from bookkeeper.doctor.namespaces.topics import topic_findings
 
@@ -21,14 +20,13 @@ def logged(monkeypatch):
 
 
 @simulated()
-async def test_deleting_unread_records_and_fetching_them_are_logged_once(k, logged):
+async def test_fetches_of_deleted_records_are_logged_once(k, logged):
     await k.create()
-    await k.ns.subscriptions("t/0").commit("slow", EARLIEST)
     await k.send(b"a", b"b", b"c")
     await delete_records(k, 2)
     for _ in range(3):
         assert (await k.fetch(0))["error_code"] == Code.OFFSET_OUT_OF_RANGE
-    assert logged("have not read: slow") == logged("t/0 has missed offsets 0 to 1") == 1
+    assert logged("t/0 has missed offsets 0 to 1") == 1
 
 
 @simulated(log_retention_check_interval_ms=1000, offsets_retention_minutes=0.2)

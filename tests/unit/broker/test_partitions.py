@@ -305,6 +305,7 @@ async def test_offloaded_segments_are_fetched_from_their_files(k, tmp_path, monk
         await k.send(*sent[start : start + 2], producer=(me, 0, start))
     native = [record async for record in await k.ns.open_reader("t/0", tail=False)]
     segments = (await k.ns.info("t/0")).segments[:2]
+    await k.ns.add_archive(str(tmp_path))
     for segment in segments:
         rows = [
             each._asdict() | {"entry_id": each.entry, "key": None, "headers": None, "event_time": None}
@@ -416,7 +417,7 @@ async def test_a_group_reads_the_records_that_reuse_dropped_offsets(k, restart):
         await k.restart()
         first = await k.send(b"lost", b"lost")
         await k.commit(await k.offset())
-        await k.ns.client.delete_ledger((await k.ns.info("t/0")).segments[-1].ledger_id)
+        await k.ns.client.delete_ledger((await k.ns.info("t/0")).segments[-1].ledger_id, ignore_stream=True)
         await k.ns.recover("t/0", drop_missing=True, lock_timeout=60)
         assert await k.committed() == first
         assert await k.send(*numbers(0, 9)) == first

@@ -52,7 +52,7 @@ async def test_a_lost_oldest_ledger_stops_only_its_own_readers(k, has_offset):
     await k.send(b"c")
     if not has_offset:
         await forget_start_offset(k)
-    await k.ns.client.delete_ledger((await k.ns.info("t/0")).segments[0].ledger_id)
+    await k.ns.client.delete_ledger((await k.ns.info("t/0")).segments[0].ledger_id, ignore_stream=True)
     await k.restart()
     assert (await k.send(b"d"), await k.values(start=2)) == (3, [b"c", b"d"])
     assert (await k.client.fetch("t", 0, 1))["error_code"] == Code.KAFKA_STORAGE_ERROR

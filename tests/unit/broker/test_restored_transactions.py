@@ -120,7 +120,7 @@ async def test_a_gap_in_a_log_matters_only_without_a_later_snapshot(k, replaced)
         snapshot_change(groups) if replaced else removal_change("c"),
     ):
         await write(change)
-    await k.ns.client.delete_ledger((await k.ns.info("log")).segments[1].ledger_id)
+    await k.ns.client.delete_ledger((await k.ns.info("log")).segments[1].ledger_id, ignore_stream=True)
     if replaced:
         assert (await replay(k.ns, "log")).groups == groups
     else:

@@ -10,7 +10,8 @@ from bookkeeper import Codec, RetentionMode, RetentionPolicy, StreamPolicy
 from bookkeeper.cli.app import app
 from bookkeeper.cli.stream.common import NamespaceOptions
 from bookkeeper.client.store import Calls
-from bookkeeper.namespace.tools.policy_changes import DEFAULTS
+from bookkeeper.streams.policy_changes import DEFAULTS
+from bookkeeper.streams.retention.policies import encode_policy
 from bookkeeper.streams.stream import Stream
 
 from .rig import simulated
@@ -139,7 +140,7 @@ async def test_a_retention_that_is_set_natively_inherits_no_limit(k):
     await k.ns.set_policy(unlimited, "t/0")
     await k.send(b"a")
     assert await start_after(k, 30) == 0
-    await k.ns.context.settings("t/1").set_policy(unlimited, sets_retention=False)
+    await k.ns.context.settings("t/1").update(lambda own: encode_policy(unlimited, own))
     await k.send(b"a", partition=1)
     assert await start_after(k, 30, partition=1) == 1
 

@@ -311,7 +311,7 @@ async def test_nothing_deletes_undecided_records(k):
     await k.create(retention_ms=1000)
     await send(p := await producer(k), "a")
     await asyncio.sleep(10)
-    await k.ns.truncate("t/0", Position(9, 0, 0), delete=True)
+    await k.ns.truncate("t/0", Position(9, 0, 0), delete=True, force=True)
     await k.call("DeleteRecords", topics=[{"name": "t", "partitions": [{"partition_index": 0, "offset": -1}]}])
     assert await fetched(k, committed=False) == "a"
     await end(p, True)

@@ -61,8 +61,10 @@ def test_tombstones_round_trip(stream, namespace):
     stream("append", "a", "--create", "--keys", "--tombstones", lines=lines)
     assert (namespace.last("a").key, namespace.last("a").value) == (b"gone", None)
     assert stream("read", "a", "--keys", "--tombstones").stdout_bytes == lines
-    plain = stream("read", "a", "--keys")
-    assert (plain.stdout_bytes, plain.stderr.count("--tombstones")) == (b"empty\t\ngone\t\n", 1)
+    assert stream("read", "a", "--keys").stdout_bytes == lines
+    assert stream("read", "a", "--keys", "--no-tombstones").stdout_bytes == b"empty\t\ngone\t\n"
+    stream("append", "a", lines=(value := b"KV\x01\x09\x01k") + b"\n")  # the encoding of a tombstone
+    assert (namespace.last("a").key, namespace.last("a").value) == (None, value)
     stream("append", "a", "--tombstones", code=2)
 
 

@@ -1,5 +1,7 @@
-"""Commands warn if they make a reader miss records."""
+"""Commands refuse or warn if they would make a reader miss records."""
 
+import asyncio
+from dataclasses import replace
 from unittest.mock import AsyncMock
 
 import pytest
@@ -10,6 +12,7 @@ from bookkeeper.cli.app import app
 from bookkeeper.errors import NotOwnerError
 from bookkeeper.streams.topics import CommittedOffset, StoredGroup
 from bookkeeper.testing import EmbeddedCluster
+from tests.support.archives import files_in, offload
 
 
 @pytest.fixture(scope="module")
@@ -31,19 +34,21 @@ def ns(cluster, tmp_path):
 
 @pytest.fixture
 def run(cluster, ns, caplog):
-    def run(line):
+    def run(line, code=0):
         caplog.clear()
         namespace = [] if line.startswith(("ledger", "shell")) else ["--namespace", ns.path]
         result = CliRunner().invoke(app, [*line.split(), "--uri", cluster.uri, *namespace])
-        assert result.exit_code == 0, result.output
+        assert result.exit_code == code, result.output
         return result.stderr + caplog.text
 
     return run
 
 
-def test_truncation_names_the_subscribers_that_it_overtakes(run):
+def test_truncation_overtakes_a_subscriber_only_with_force(run, ns):
     assert "subscriber" not in run("stream truncate a 1/0/0")
-    assert "have not read: slow\n" in run("stream truncate a 2/0/0")
+    assert "have not read: slow. To truncate all the same, pass --force" in run("stream truncate a 2/0/0", code=1)
+    assert ns.count("a") == 1
+    assert "have not read: slow\n" in run("stream truncate a 2/0/0 --force")
     assert "subscriber" not in run("stream truncate a 2/0/0")
 
 
@@ -51,9 +56,9 @@ def test_deleting_a_subscriber_logs_its_position(run):
     assert "subscriber slow was at 1/0/0" in run("stream subscribers a --delete slow")
 
 
-def test_a_limit_of_zero_causes_a_warning(run):
-    assert "max_bytes 0 does not" in run("stream policy --default --max-bytes 0")
-    assert "max_age 0 does not" in run("stream policy a --max-age 0")
+def test_a_limit_of_zero_needs_a_mode(run):
+    assert "max_bytes 0 would delete" in run("stream policy --default --max-bytes 0", code=2)
+    assert "max_age 0 does not" in run("stream policy a --max-age 0 --retention auto")
     assert "warning" not in run("stream policy a --max-age 1h --max-bytes none")
 
 
@@ -65,21 +70,60 @@ def test_deleting_a_topic_names_its_groups(run, ns, monkeypatch):
     assert "billing" in run("topic delete t --force")
 
 
+@pytest.fixture
+def offloaded(cluster, ns, tmp_path):
+    """The topic `t` has four segments, and only files for the first three."""
+
+    async def prepare():
+        async with bookkeeper.open_namespace(f"distributedlog-{cluster.uri}?namespace={ns.path}") as namespace:
+            await offload(namespace, "t/0", tmp_path, [1, 2, 3])
+
+    ns.topics.create("t")
+    for _ in range(4):
+        with ns.open_writer("t/0") as writer:
+            writer.append(b"x", key=b"k")
+    asyncio.run(prepare())
+    return tmp_path
+
+
+def test_truncation_in_an_archive_confirms_its_position(run, offloaded):
+    assert "begins at 2/0/0 or later" in run("stream truncate t/0 2/0/0")
+
+
+def test_an_offloaded_topic_is_not_said_to_wait_for_newer_brokers(run, ns, offloaded, monkeypatch):
+    topic = replace(ns.topics.get("t"), configs={"cleanup.policy": "compact"})  # as earlier releases stored it
+    monkeypatch.setattr("bookkeeper.topics.topic_admin.TopicAdmin.alter", AsyncMock(return_value=topic))
+    notice = run("topic alter t --config cleanup.policy=compact")
+    assert "until its offloaded segments are truncated" in notice
+    assert "0.2.0" not in notice
+
+
+def test_deleting_an_offloaded_topic_needs_a_choice_also_with_force(run, offloaded):
+    for line in ("topic delete t", "topic delete t --force", "stream delete t/0 --ignore-topic --force"):
+        assert "--offloaded-files keep or delete" in run(line, code=1)
+    run("topic delete t --force --offloaded-files delete")
+    assert files_in(offloaded) == []
+
+
 def test_a_stream_that_gains_partitions_is_reported(run):
     assert "only partition 0" not in run("stream read a")
     assert "only partition 0" in run("topic alter a --partitions 2")
     assert "only partition 0" in run("stream read a")
 
 
-def test_renaming_to_a_used_name_warns_of_saved_positions(run):
+def test_renaming_to_a_used_name_needs_an_override(run):
     assert "positions" not in run("stream rename a b")
-    assert "positions" in run("stream rename b a")
+    assert "positions" in run("stream rename b a", code=1)
+    run("stream rename b a --reuse-name")
 
 
 @pytest.mark.parametrize("command", ["ledger delete", "shell deleteledger -l"])
-def test_deleting_a_live_segment_warns_and_fences(run, ns, command):
+def test_deleting_a_live_segment_needs_an_override_and_fences(run, ns, command):
     writer = ns.open_writer("a")
     writer.append(b"y")
-    assert "created for a stream" in run(f"{command} {ns.info('a').segments[-1].ledger_id} -f")
+    line = f"{command} {ns.info('a').segments[-1].ledger_id} -f"
+    assert "created for a stream" in run(line, code=1)
+    writer.append(b"still the owner")
+    run(f"{line} --ignore-stream")
     with pytest.raises(NotOwnerError), writer:
         writer.append(b"z")

@@ -135,7 +135,7 @@ async def test_a_stream_is_shown_without_disturbing_it_and_while_its_bookie_is_d
     assert page["streams"][0]["lag"] == {"value": 10}
     rest = await view(f"{url}streams?start={page['next']}")
     assert [row["name"] for row in page["streams"] + rest["streams"]] == [f"s/{n:02}" for n in range(30)]
-    await namespace.truncate("s/00", positions[10])
+    await namespace.truncate("s/00", positions[10], force=True)
     assert values(await view(stream)) == [13, 12, 11, 10]
     assert values(await view(url + "stream?name=s/01")) == []
     await node.stop()

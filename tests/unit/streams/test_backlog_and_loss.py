@@ -70,7 +70,7 @@ def lose(bookies, ledger_id, entries):
 async def test_a_subscriber_skips_exactly_what_is_lost_only_if_asked(ns, bookies, entries, lost):
     ledger_id = (await fill(ns))[1]
     if entries is None:
-        await ns.client.delete_ledger(ledger_id)
+        await ns.client.delete_ledger(ledger_id, ignore_stream=True)
     else:
         lose(bookies.bookies, ledger_id, entries)
     async with ns.open_reader("a", subscriber="s", tail=False) as reader:

@@ -37,7 +37,7 @@ from bookkeeper.streams.compaction import compactor, marking, writing
 from bookkeeper.streams.compaction.ledgers import unreferenced
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.errors import CorruptEntryError, EndOfStreamError, TruncatedError
-from bookkeeper.streams.formats.keyed import MAGIC, KeyedRecord, encode_keyed, is_tombstone, key_of
+from bookkeeper.streams.formats.keyed import MAGIC, KeyedRecord, is_tombstone, key_of
 from bookkeeper.streams.reading.seek import position_of
 from bookkeeper.streams.retention import paging
 from bookkeeper.streams.retention.offloaded import Offloaded
@@ -74,7 +74,7 @@ def advance(ns, monkeypatch):
 
 def payload(letter):
     """A small letter updates its key, a capital deletes it, and `-` has no key."""
-    return encode_keyed(None if letter.isupper() else b"v", None if letter == "-" else letter.lower().encode())
+    return KeyedRecord(None if letter.isupper() else b"v", None if letter == "-" else letter.lower().encode()).encode()
 
 
 async def write(ns, *segments, as_sets=False, **policy):
@@ -141,7 +141,7 @@ def test_the_fast_key_parser_agrees_with_the_decoder(flags, rest):
 
 
 async def test_empty_and_long_keys_count_and_malformed_records_stay(ns):
-    keyed = [encode_keyed(b"v", key) for key in (b"", bytes(200), bytes(201))]
+    keyed = [KeyedRecord(b"v", key).encode() for key in (b"", bytes(200), bytes(201))]
     async with ns.open_writer("a", create=True, keyed=True) as writer:
         await writer.append_batch([*keyed, keyed[1][:50], b"plain"] * 2)
     await compact(ns)
@@ -309,7 +309,7 @@ async def recreate(ns):
 
 async def rename_twice(ns):
     await ns.rename("a", "b")
-    await ns.rename("b", "a")
+    await ns.rename("b", "a", reuse_name=True)
 
 
 @pytest.mark.parametrize(
@@ -450,7 +450,7 @@ async def test_maintenance_applies_the_stored_policy_and_writers_need_keys(ns):
 async def test_a_raised_grace_period_outlives_the_policy(ns, advance):
     await write(ns, "aa")
     for policy in (replace(EAGER, grace=HOUR), replace(EAGER, grace=5 * HOUR), None):
-        await ns.set_policy(StreamPolicy(codec=Codec.KV1, compaction=policy), "a")
+        await ns.set_policy(StreamPolicy(codec=Codec.KV1, compaction=policy), "a", replace=True)
         assert not (await ns.compact("a")).deleted
         advance(2 * HOUR)
     assert (await ns.compact("a")).deleted

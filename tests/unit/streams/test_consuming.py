@@ -179,6 +179,7 @@ async def offload(ns, folder, count):
     """Copy the first segments to Parquet and delete their ledgers, as the Spark job does."""
     records = [record async for record in await ns.open_reader("a", tail=False)]
     segments = (await ns.info("a")).segments[:count]
+    await ns.add_archive(str(folder))
     for segment in segments:
         empty = dict.fromkeys(["key", "headers", "event_time"])
         rows = [each._asdict() | empty | {"entry_id": each.entry} for each in records if each.segment == segment.number]

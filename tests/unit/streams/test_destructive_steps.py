@@ -100,7 +100,7 @@ async def test_an_allocated_ledger_that_a_segment_uses_is_kept(ns):
 async def test_a_rename_in_steps_is_resumed_after_a_crash_at_any_step(ns):
     await ns.create("s0")
     await add_segments(ns, "s0", 30)
-    await ns.set_policy(StreamPolicy(codec=Codec.KV1), "s0")
+    await ns.set_policy(StreamPolicy(codec=Codec.KV1), "s0", encoded=True)
     await ns.subscriptions("s0").commit("s", "7/0/0")
     before, halfway = (await ns.info("s0")).segments, 0
     for n, life in enumerate(lives()):
@@ -116,7 +116,7 @@ async def test_a_rename_in_steps_is_resumed_after_a_crash_at_any_step(ns):
                     with pytest.raises(StreamMetadataError, match=f"stream rename {old} {new}"):
                         await call(name)
         if await ns.exists(old):
-            await ns.rename(old, new)
+            await ns.rename(old, new, reuse_name=True)
     assert halfway >= 4
     assert [name async for name in ns.list()] == [new]
     assert ((await ns.info(new)).segments, await ns.codec(new), await ns.lag(new, "s")) == (before, Codec.KV1, 24)

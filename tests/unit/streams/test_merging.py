@@ -199,7 +199,7 @@ async def test_replaced_ledgers_stay_for_the_grace_period_so_that_a_backup_resto
 async def test_a_lost_merged_ledger_is_reported_with_its_whole_range(ns):
     await write(ns, "ab", "c", "de", "f")
     await ns.compact("a")
-    await ns.client.delete_ledger((await ns.info("a")).segments[0].stored_ledger_id)
+    await ns.client.delete_ledger((await ns.info("a")).segments[0].stored_ledger_id, ignore_stream=True)
     with pytest.raises(TruncatedError, match="was removed before it was read"):
         await read(ns)
     async with ns.open_reader("a", DLSN(2, 0, 0), tail=False, skip_lost=True) as reader:
@@ -211,7 +211,7 @@ async def test_a_lost_merged_ledger_is_reported_with_its_whole_range(ns):
 
 async def test_a_missing_ledger_does_not_keep_other_segments_from_merging(ns):
     await write(ns, *"abcdef")
-    await ns.client.delete_ledger((await ns.info("a")).segments[2].ledger_id)
+    await ns.client.delete_ledger((await ns.info("a")).segments[2].ledger_id, ignore_stream=True)
     await ns.compact("a")
     assert await shape(ns) == [2, 1, 2, 1]
 
@@ -245,7 +245,7 @@ async def register_old_broker(ns):
         (compact, "bcaef", [3, 1]),
         (lambda ns: ns.truncate("a", DLSN(2, 0, 0), delete=True), "caef", [1, 1, 1]),
         (lambda ns: ns.truncate("a", DLSN(1, 0, 1)), "bcaef", [1, 1, 1, 1]),
-        (lambda ns: ns.set_policy(StreamPolicy()), "abcaef", [1, 1, 1, 1]),
+        (lambda ns: ns.set_policy(StreamPolicy(), replace=True), "abcaef", [1, 1, 1, 1]),
         (register_old_broker, "abcaef", [1, 1, 1, 1]),
     ],
 )
@@ -264,7 +264,7 @@ async def test_a_merge_gives_way_to_a_concurrent_change(ns, interfere, expected,
 
 
 async def test_by_default_only_a_compacted_stream_merges(ns):
-    await ns.set_policy(StreamPolicy())
+    await ns.set_policy(StreamPolicy(), replace=True)
     await write(ns, *(f"{letter}z" for letter in "abcdefghij"))
     assert (await ns.compact("a")).merged == 0
     await compact(ns)
@@ -308,7 +308,7 @@ async def test_a_long_merged_stream_is_read_by_windows_renamed_and_written_on(ns
     await ns.compact("a")
     assert 32 < len(await shape(ns)) < 100
     await ns.rename("a", "b")
-    await ns.rename("b", "a")
+    await ns.rename("b", "a", reuse_name=True)
     await write(ns, "z")
     for record in before[::37]:
         assert (await read(ns, start=SequenceId(record.sequence_id)))[:-1] == before[record.sequence_id :]

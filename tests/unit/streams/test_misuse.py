@@ -3,6 +3,7 @@
 import asyncio
 import pickle
 import sys
+from functools import partial
 
 import pytest
 import typer
@@ -34,7 +35,7 @@ async def test_truncation_before_the_first_read_is_reported(ns, start, empty):
     async with ns.open_reader("a", start, subscriber="s") as reader:
         saved = str(reader.position)
     await fill(ns, 2 if empty else 0)
-    await ns.truncate("a", "1/0/1")
+    await ns.truncate("a", "1/0/1", force=True)
     for options in ({"start": saved}, {"subscriber": "s"}):
         with pytest.raises(TruncatedError, match=r"cannot read from 1/0/0: .* continues at 1/0/1"):
             await read(ns, **options)
@@ -139,15 +140,17 @@ async def run(ns, monkeypatch):
     return run
 
 
-async def test_truncating_beyond_the_end_asks_on_a_terminal(ns, run, monkeypatch, capsys):
+async def test_truncating_beyond_the_end_needs_confirmation_or_force(ns, run, monkeypatch, capsys):
     await fill(ns, 2)
     monkeypatch.setattr("bookkeeper.cli.output._ask", lambda *_, **__: False)
     monkeypatch.setattr(sys.stdin, "isatty", lambda: True)
     assert await run(manage.truncate, "a", "99/0/0") == 1
     assert await ns.count("a") == 2
     monkeypatch.setattr(sys.stdin, "isatty", lambda: False)
-    await run(manage.truncate, "a", "99/0/0")
-    assert (await ns.count("a"), capsys.readouterr().err.count("beyond the end")) == (0, 2)
+    assert await run(manage.truncate, "a", "99/0/0") == 1
+    assert (await ns.count("a"), capsys.readouterr().err.count("beyond the end")) == (2, 2)
+    await run(partial(manage.truncate, force=True), "a", "99/0/0")
+    assert await ns.count("a") == 0
 
 
 async def test_verify_prints_ids_as_text(ns, run, monkeypatch):

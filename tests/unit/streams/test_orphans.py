@@ -153,7 +153,7 @@ async def test_a_ledger_with_entries_is_kept_and_reported(ns, bookies, monkeypat
     assert await sweep(ns) == Orphans([empty], [], [full])
     assert await sweep(ns) == Orphans([], [], [full])
     assert (await findings(), await read_counts(bookies.driver)) == (["orphan-entries"], {"/ns": (0, 1)})
-    await ns.client.delete_ledger(full)
+    await ns.client.delete_ledger(full, ignore_stream=True)
     await sweep(ns)
     assert (await findings(), await read_counts(bookies.driver)) == ([], {})
 

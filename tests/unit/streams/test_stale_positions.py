@@ -182,7 +182,7 @@ async def test_dropping_a_segment_does_not_make_its_readers_skip(ns):
     position = (await writer.append_batch([b"b", b"c"])).last.next()
     await ns.subscriptions("a").commit("s", position)
     await writer.abort()
-    await ns.client.delete_ledger((await ns.info("a")).segments[-1].ledger_id)
+    await ns.client.delete_ledger((await ns.info("a")).segments[-1].ledger_id, ignore_stream=True)
     await ns.recover("a", drop_missing=True)
     await write(ns, "xyz")
     assert (await read(ns, None, subscriber="s"))[0] == "xyz"

@@ -127,7 +127,7 @@ async def first_is_lost(request, ns, bookies, monkeypatch):
         bookie.ledgers.pop(ledger_id, None)
         bookie.ledger(newest).entries.pop(control, None)
     if request.param == "missing":
-        await ns.client.delete_ledger(ledger_id)
+        await ns.client.delete_ledger(ledger_id, ignore_stream=True)
     yield
     for ledger in left_open:
         with suppress(BKError):

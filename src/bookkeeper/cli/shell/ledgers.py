@@ -22,7 +22,7 @@ from ...metadata.formats.ledger import parse, serialize
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...runtime.disk.files import RealFiles
 from ...types import BookieId
-from ..ledger import describe
+from ..ledger import IgnoreStreamOption, describe
 from ..options import JavaForceOption, JsonOption, java_option, read_file
 from ..output import (
     EXIT_ERROR,
@@ -204,10 +204,13 @@ def deleteledger(
     cluster: ClusterOptions,
     force: JavaForceOption = False,
     as_json: JsonOption = False,
+    ignore_stream: IgnoreStreamOption = False,
 ) -> None:
     """Delete a ledger. Garbage collection reclaims its disk space later."""
     target = announce(cluster, f"ledger {ledger_id}")
-    plan = administer(target, lambda admin: admin.ledgers.plan_delete([ledger_id], missing_ok=True))
+    plan = administer(
+        target, lambda admin: admin.ledgers.plan_delete([ledger_id], missing_ok=True, ignore_stream=ignore_stream)
+    )
     confirm_on_terminal(f"Are your sure to delete Ledger : {ledger_id}?", force)
     access = Access.ADMIN if any(map(is_open_segment, plan.ledgers.values())) else Access.METADATA
     administer(target, lambda admin: admin.ledgers.delete(plan), access)

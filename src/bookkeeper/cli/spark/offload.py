@@ -40,6 +40,9 @@ class OffloadOptions:
     repair: Annotated[
         bool, typer.Option("--repair", help="Rewrite missing or damaged files of segments that still have ledgers.")
     ] = False
+    ignore_brokers: Annotated[
+        bool, typer.Option("--ignore-brokers", help="With --delete, proceed although a broker cannot open the files.")
+    ] = False
 
 
 def offload(

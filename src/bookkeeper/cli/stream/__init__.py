@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ..options import Commands
-from . import append, check, manage, policy, read, sinks
+from . import append, archives, check, manage, policy, read, sinks
 
 app = Commands("Create, append to, read, follow, inspect, truncate and delete streams (unbounded logs).")
 
@@ -19,6 +19,7 @@ COMMANDS: dict[str, Callable[..., None]] = {
     "tail": read.tail,
     "subscribers": manage.subscribers,
     "sinks": sinks.sinks,
+    "archives": archives.archives,
     "verify": check.verify,
     "truncate": manage.truncate,
     "policy": policy.policy,

@@ -21,7 +21,7 @@ from ...errors import BookKeeperError
 from ...namespace.tools.record_lines import parse_keyed_line
 from ...runtime import Runtime, Workers
 from ...streams.dlsn import DLSN, position_text
-from ...streams.formats.keyed import Headers, encode_keyed
+from ...streams.formats.keyed import Headers, encode_keyed, is_encoded
 from ...streams.formats.records import LARGEST_PAYLOAD
 from ...streams.formats.text import InputError, is_encoding
 from ..append import BadInput, Input, LineSource, TextInput, line_sources, report_end
@@ -105,7 +105,13 @@ def append(
                 await announce_wait(namespace, name, wait)
                 keyed = encode is not None
                 opening = namespace.open_writer(
-                    name, create=create, lock_timeout=wait, keyed=keyed, reopen=reopen, ignore_topic=ignore_topic
+                    name,
+                    create=create,
+                    lock_timeout=wait,
+                    keyed=keyed,
+                    reopen=reopen,
+                    ignore_topic=ignore_topic,
+                    encoded=True,
                 )
                 async with opening as writer:
                     await _append_all(runtime, writer, list(zip(sources, inputs, strict=True)), encode, stop, done)
@@ -136,6 +142,8 @@ async def _append_all(
 ) -> None:
     """Append the input files or stdin to a stream until EOF or a stop signal. Raises `BookKeeperError`, `OSError`."""
     worker = runtime.workers("input")
+    if encode is None and writer.core.keyed:
+        encode = _as_value
     typed_in = inputs[0][0].path is None and os.isatty(0)  # a spinner would overwrite what is being typed
     with nullcontext(lambda _: None) if typed_in else activity("appending") as show:
         for source, lines in inputs:
@@ -151,6 +159,11 @@ async def _append_all(
             if stop.requested.is_set():
                 return  # leave the worker open: its read may block forever, and does not delay the exit
     await worker.close()
+
+
+def _as_value(line: bytes) -> bytes:
+    """Return the payload from which the readers of a keyed stream get this value."""
+    return encode_keyed(line) if is_encoded(line) else line
 
 
 def _encoded(lines: list[bytes], encode: Encoder) -> tuple[list[bytes], InputError | None]:

@@ -35,7 +35,7 @@ def verify(
     names: Annotated[list[str] | None, typer.Argument(metavar="[STREAM]...", help="Default: all streams.")] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Read streams and compare them with their metadata. Changes nothing.
+    """Read streams, including their offloaded files, and compare them with their metadata. Changes nothing.
 
     Exits with 1 if it finds a problem.
     """
@@ -69,7 +69,8 @@ def verify(
 
 
 async def _verify(namespace: Namespace, name: str) -> list[CheckedSegment]:
-    segments = (await namespace.info(name)).segments
+    info = await namespace.info(name)
+    segments = {each.number for each in info.segments} | {each.segment.number for each in info.offloaded}
     found = []
     with progress_bar() as progress:
         bar = progress.add_task(name, total=len(segments))
@@ -83,6 +84,8 @@ async def _verify(namespace: Namespace, name: str) -> list[CheckedSegment]:
 def _state(checked: CheckedSegment) -> str:
     if checked.findings:
         return "wrong"
+    if checked.is_gone and checked.file is not None:
+        return "offloaded"
     return "deleted" if checked.is_gone else "whole"
 
 
@@ -93,6 +96,7 @@ def _described(name: str, checked: CheckedSegment) -> dict[str, object]:
         "ledger": checked.segment.stored_ledger_id,
         "records": checked.records,
         "bytes": checked.bytes,
+        **({} if checked.file is None else {"file": checked.file}),
         "state": _state(checked),
         "findings": checked.findings,
     }

@@ -10,7 +10,7 @@ from typing import Annotated, TypeVar
 
 import typer
 
-from ... import Compacted, Namespace, open_namespace
+from ... import Compacted, Namespace, OffloadedFiles, open_namespace
 from ...errors import NamespaceNotBoundError
 from ...runtime import Runtime
 from ...streams.dlsn import DLSN
@@ -26,6 +26,10 @@ T = TypeVar("T")
 StreamName = Annotated[str, typer.Argument(metavar="STREAM", help="Stream name, such as orders or orders/eu.")]
 IgnoreTopicOption = Annotated[
     bool, typer.Option("--ignore-topic", help="Proceed although this bypasses or breaks a Kafka topic.")
+]
+OffloadedFilesOption = Annotated[
+    OffloadedFiles | None,
+    typer.Option("--offloaded-files", help="Keep or delete the offloaded files. Default: as the policy says."),
 ]
 
 
@@ -113,6 +117,13 @@ def compaction_json(done: Compacted) -> dict[str, object]:
     sizes = {"bytes_read": done.bytes_read, "bytes_written": done.bytes_written}
     sizes |= {"merged": done.merged, "bytes_merged": done.bytes_merged}
     return {"segments": done.segments, "removed": done.removed, **sizes, "deleted_ledgers": list(done.deleted)}
+
+
+def deletion_question(what: str, files: OffloadedFiles | None) -> str:
+    """Ask whether to delete a stream or topic. `files` is None if it has no offloaded files."""
+    if files is OffloadedFiles.KEEP:
+        return f"Delete {what} and all its records, except for its offloaded files?"
+    return f"Delete {what} and all its records{'' if files is None else ', including its offloaded files'}?"
 
 
 def now_ms() -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Annotated
 
 import typer
@@ -13,14 +14,16 @@ from ...streams.dlsn import position_text
 from ...streams.formats.segment import SegmentMetadata
 from ...topics.usage import Usage, stream_usage
 from ..options import ForceOption, JsonOption
-from ..output import confirm, confirm_on_terminal, counted, date_text, print_json, print_line, print_notice, print_table
+from ..output import confirm, counted, date_text, fail, print_json, print_line, print_notice, print_table
 from .common import (
     IgnoreTopicOption,
     NamespaceOptions,
+    OffloadedFilesOption,
     StreamName,
     announce_wait,
     compaction_json,
     compaction_text,
+    deletion_question,
     ledger_text,
     number_text,
     parse_position,
@@ -87,6 +90,7 @@ def info(name: StreamName, at: NamespaceOptions, as_json: JsonOption = False) ->
         return await namespace.info(name), await namespace.schema(name), await stream_usage(namespace, name)
 
     found, schema, usage = at.run(work)
+    hidden = at.run(lambda namespace, _: StreamManager(namespace, name).hidden_files())
     if as_json:
         print_json(
             {
@@ -98,6 +102,7 @@ def info(name: StreamName, at: NamespaceOptions, as_json: JsonOption = False) ->
                 "bytes": usage.as_json(),
                 "segments": [_describe(segment) for segment in found.segments],
                 "offloaded": [_describe(copy.segment) | {"uri": copy.uri} for copy in found.offloaded],
+                **({"truncated_files": [copy.uri for copy in hidden]} if hidden else {}),
                 **({} if schema is None else {"columns": schema.columns, "avro": schema.avro}),
             }
         )
@@ -115,6 +120,8 @@ def info(name: StreamName, at: NamespaceOptions, as_json: JsonOption = False) ->
     if found.offloaded:
         rows = [(copy.segment.number, copy.rows, copy.uri) for copy in found.offloaded]
         print_table(None, ["offloaded segment", "records", "file"], rows)
+    if hidden:
+        print_table(None, ["truncated segment", "file"], [(copy.segment.number, copy.uri) for copy in hidden])
 
 
 def _describe(segment: SegmentMetadata) -> dict[str, object]:
@@ -154,20 +161,16 @@ def truncate(
 ) -> None:
     """Hide the records before a position from all readers.
 
-    A position beyond the last segment hides every completed segment. On a terminal, that needs confirmation, as does
-    passing a subscriber.
+    Passing a subscriber needs confirmation or --force. So does a position beyond the last segment, which hides every
+    completed segment.
     """
     before, stream = parse_position(position), at.describe(name)
-    life, end = at.run(lambda namespace, _: StreamManager(namespace, name).identity_and_end())
-    if before > end:
-        print_notice(
-            f"warning: {position_text(before)} is beyond the end of the stream ({position_text(end)}): "
-            "this truncates every completed segment"
-        )
-        confirm_on_terminal(f"Truncate all of {stream}?", force)
-    elif names := at.run(lambda namespace, _: StreamManager(namespace, name).overtaken(before)):
-        confirm_on_terminal(f"Truncate records of {stream} that are unread by {', '.join(names)}?", force)
-
+    life = at.run(lambda namespace, _: StreamManager(namespace, name).identity())
+    if not force and (risk := at.run(lambda namespace, _: StreamManager(namespace, name).truncation_risk(before))):
+        if sys.stdin is None or not sys.stdin.isatty():
+            fail(f"{risk}. To truncate all the same, pass --force")
+        print_notice(f"warning: {risk}")
+        confirm(f"Truncate {stream}?")
     done = at.run(
         lambda ns, _: explained(ns, name, StreamManager(ns, name).truncate(life, before, delete_now), retention=False),
         doing=f"truncating {name}",
@@ -245,28 +248,37 @@ def rename(
     new: Annotated[str, typer.Argument(help="New name.")],
     at: NamespaceOptions,
     ignore_topic: IgnoreTopicOption = False,
+    reuse_name: Annotated[
+        bool, typer.Option("--reuse-name", help="Allow an earlier stream's name, whose saved positions are discarded.")
+    ] = False,
 ) -> None:
     """Rename a stream that has no writer. Repeat the command if it was interrupted."""
 
     async def work(namespace: Namespace, _: Runtime) -> None:
         await announce_wait(namespace, name)
-        await namespace.rename(name, new, ignore_topic=ignore_topic)
+        await namespace.rename(name, new, ignore_topic=ignore_topic, reuse_name=reuse_name)
 
     at.run(work, doing=f"renaming {name}")
     print_notice(f"renamed {name} to {new}")
 
 
 def delete(
-    name: StreamName, at: NamespaceOptions, force: ForceOption = False, ignore_topic: IgnoreTopicOption = False
+    name: StreamName,
+    at: NamespaceOptions,
+    force: ForceOption = False,
+    ignore_topic: IgnoreTopicOption = False,
+    offloaded_files: OffloadedFilesOption = None,
 ) -> None:
-    """Delete a stream that has no writer, and its ledgers."""
+    """Delete a stream that has no writer, and its ledgers. If it has offloaded files, choose what becomes of them."""
     stream = at.describe(name)
-    life = None if force else at.run(lambda namespace, _: StreamManager(namespace, name).identity())
-    confirm(f"Delete {stream} and all its records?", force)
+    life = None
+    if not force:
+        life, files = at.run(lambda namespace, _: StreamManager(namespace, name).check_deletion(offloaded_files))
+        confirm(deletion_question(stream, files))
 
     async def work(namespace: Namespace, _: Runtime) -> None:
         await announce_wait(namespace, name)
-        await StreamManager(namespace, name).delete(life, ignore_topic=ignore_topic)
+        await StreamManager(namespace, name).delete(life, offloaded_files, ignore_topic=ignore_topic)
 
     at.run(work, doing=f"deleting {name}")
     print_notice(f"{name} is deleted from {at.target()}")

@@ -10,9 +10,10 @@ from typing import Annotated, Any
 
 import typer
 
-from ... import Codec, Compression, Namespace, RetentionMode, StreamPolicy, Visibility
-from ...namespace.tools.policy_changes import change_policy, policy_in_force, shown_policy
+from ... import Codec, Compression, Namespace, OffloadedFiles, RetentionMode, StreamPolicy, Visibility
+from ...namespace.tools.shown_policy import policy_in_force, shown_policy
 from ...runtime import Runtime
+from ...streams.retention.policies import CODEC, FIELD_GROUPS, OFFLOADED_FILES
 from ...topics.usage import stream_usage
 from ...units import parse_duration, parse_size
 from ..options import ForceOption, JsonOption, duration_option, size_option
@@ -47,6 +48,10 @@ class Changes:
     protect_subscriptions: Annotated[
         bool | None,
         typer.Option("--protect-subscribers/--no-protect-subscribers", help="Keep records that a subscriber needs."),
+    ] = None
+    offloaded_files: Annotated[
+        OffloadedFiles | None,
+        typer.Option("--offloaded-files", help="Keep offloaded files, or delete them with their records."),
     ] = None
     roll_age: Annotated[
         str | None, typer.Option("--roll-age", metavar="TIME", help="Roll segments at this age, or none.")
@@ -150,6 +155,9 @@ def policy(
     reset: Annotated[bool, typer.Option("--reset", help="First remove the stored policy, except the codec.")] = False,
     as_json: JsonOption = False,
     ignore_topic: IgnoreTopicOption = False,
+    encoded: Annotated[
+        bool, typer.Option("--encoded", help="With --codec kv1, trust stored payloads that look like keyed records.")
+    ] = False,
 ) -> None:
     """Show or change retention, compaction, merging, rolling, batching, replication, placement and codec.
 
@@ -159,11 +167,13 @@ def policy(
     if (name is None) != default:
         fail("name a stream, or pass --default for the namespace's default policy", EXIT_USAGE)
     values = changes.values()
-    target = (at.target() if name is None else at.describe(name)) if values or reset else None
+    if reset:
+        values = {field: None for field in FIELD_GROUPS if field != CODEC} | values
+    target = (at.target() if name is None else at.describe(name)) if values else None
 
     async def work(namespace: Namespace, _: Runtime) -> StreamPolicy:
         if target is not None:
-            await change_policy(namespace, name, values, reset=reset, ignore_topic=ignore_topic)
+            await namespace.update_policy(name, ignore_topic=ignore_topic, encoded=encoded, **values)
             print_notice(f"changed the policy of {target}")
             if name is not None and any(values.get(each) is not None for each in ("max_age", "max_bytes")):
                 await explain_space(stream_usage(namespace, name))
@@ -173,7 +183,7 @@ def policy(
     if as_json:
         print_json(shown)
         return
-    rows = [("codec", shown.pop("codec"))]
+    rows = [(key, shown.pop(key)) for key in (CODEC, OFFLOADED_FILES) if key in shown]
     rows += [(f"{group}.{key}", _text(value)) for group, each in shown.items() for key, value in each.items()]
     print_table(None, ("setting", "value"), rows)
 

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass
+from functools import partial
 from operator import attrgetter
 from typing import Annotated
 
@@ -19,7 +20,7 @@ from ...errors import IncorrectParameterError
 from ...namespace.tools.record_lines import json_line, keyed_line, value_line
 from ...runtime import Runtime
 from ...streams.reading.starts import FORMS, parse_start
-from ..output import EXIT_USAGE, activity, counted, fail, failing_on, print_notice
+from ..output import EXIT_USAGE, activity, counted, fail, failing_on
 from ..session import stoppable
 from .common import NamespaceOptions, StreamName, now_ms
 
@@ -35,7 +36,13 @@ SubscriberOption = Annotated[
 RawOption = Annotated[bool, typer.Option("--raw", help="Print the stored bytes, undecoded and without newlines.")]
 LinesOption = Annotated[bool, typer.Option("--json", help="Print one JSON object per record, with all its fields.")]
 KeysOption = Annotated[bool, typer.Option("--keys", help="Print each record's key and a tab before its value.")]
-TombstonesOption = Annotated[bool, typer.Option("--tombstones", help="With --keys, print a deleted key without a tab.")]
+TombstonesOption = Annotated[
+    bool | None,
+    typer.Option(
+        "--tombstones/--no-tombstones",
+        help="With --keys, print a deleted key without a tab (the default), or like an empty value.",
+    ),
+]
 SkipOption = Annotated[bool, typer.Option("--skip-truncated", help="Skip truncated records instead of failing.")]
 LostOption = Annotated[
     bool, typer.Option("--skip-lost", help="Skip records that no bookie has any more, and list them on stderr.")
@@ -54,7 +61,7 @@ class ReadOptions:
     skip_truncated: SkipOption = False
     keys: KeysOption = False
     skip_lost: LostOption = False
-    tombstones: TombstonesOption = False
+    tombstones: TombstonesOption = None
 
 
 def read(name: StreamName, at: NamespaceOptions, options: ReadOptions) -> None:
@@ -67,12 +74,14 @@ def tail(name: StreamName, at: NamespaceOptions, options: ReadOptions) -> None:
     _print(name, at, options, tail=True)
 
 
-def _format(raw: bool, as_json: bool, keys: bool, tombstones: bool) -> Callable[[Record], bytes]:
+def _format(raw: bool, as_json: bool, keys: bool, tombstones: bool | None) -> Callable[[Record], bytes]:
     if tombstones and not keys:
         fail("--tombstones needs --keys", EXIT_USAGE)
     if raw + as_json + keys > 1:
         fail("--keys, --raw and --json exclude each other", EXIT_USAGE)
-    return json_line if as_json else attrgetter("payload") if raw else _keyed_format(tombstones) if keys else value_line
+    if keys:
+        return partial(keyed_line, tombstones=tombstones is not False)
+    return json_line if as_json else attrgetter("payload") if raw else value_line
 
 
 def _print(name: str, at: NamespaceOptions, options: ReadOptions, *, tail: bool) -> None:
@@ -132,17 +141,3 @@ def _output_mode() -> int:
         return os.fstat(sys.stdout.fileno()).st_mode
     except (OSError, ValueError):
         return 0
-
-
-def _keyed_format(tombstones: bool) -> Callable[[Record], bytes]:
-    """Return a function that formats a record as a line of tab-separated key and value, for `--keys`."""
-    warned = False
-
-    def render(record: Record) -> bytes:
-        nonlocal warned
-        if record.key and record.value is None and not (tombstones or warned):
-            warned = True
-            print_notice("warning: deleted keys look like empty values; pass --tombstones to tell them apart")
-        return keyed_line(record, tombstones=tombstones)
-
-    return render

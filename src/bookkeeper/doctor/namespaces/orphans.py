@@ -25,7 +25,8 @@ async def orphan_findings(namespace: Namespace) -> list[Finding]:
     maintain = f"`bookkeeper stream maintain --namespace {shlex.quote(namespace.path)}`"
     if kept.count:
         what = f"{some_ledgers(kept)} with entries, which no stream of {namespace.path} references"
-        advice = f"restore a newer backup, or save the entries, run `bookkeeper ledger delete LEDGER` and {maintain}"
+        delete = "`bookkeeper ledger delete LEDGER --ignore-stream`"
+        advice = f"restore a newer backup, or save the entries, run {delete} and {maintain}"
         found.append(Finding("orphan-entries", Severity.WARNING, f"the cluster has {what}", advice))
     if unused.count:
         what = f"crashed writers of {namespace.path} left up to {some_ledgers(unused)} unused"

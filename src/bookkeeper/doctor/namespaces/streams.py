@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import shlex
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 
-from ... import Namespace, StreamEmptyError, open_namespace
+from ... import Namespace, RetentionMode, StreamEmptyError, open_namespace
 from ...client.client import BookKeeper
 from ...errors import (
     BookKeeperError,
@@ -18,13 +19,17 @@ from ...errors import (
 )
 from ...streams.maintenance import RECOVERED_AT_ONCE
 from ...streams.names.discovery import find_namespaces
+from ...streams.names.namespaces import decode_settings, settings_path
+from ...streams.names.paths import SETTINGS
 from ...streams.names.windows import NEWEST
 from ...streams.reading.queries import last_record
 from ...streams.reading.segment_list import retained
+from ...streams.retention.policies import decode_policy
 from ...streams.stream import Stream
 from ...topics.catalog import Topics
 from ..findings import Finding, Severity
 from ..wording import counted, examples
+from .archives import archive_findings
 from .attempts import TIMEOUT_SECONDS, attempt
 from .certificates import certificate_findings
 from .orphans import orphan_findings
@@ -69,6 +74,8 @@ async def _namespace_findings(namespace: Namespace, max_lag: int, open_ledgers: 
     lacking = _streams_where(namespace, _lacks_ledger)
     found += await attempt(f"the open segments in {path}", report(_missing_ledgers, lacking), None)
     found += await attempt(f"the compacted partitions in {path}", report(_missing_last_records, gaps()), None)
+    found += await attempt(f"the offloaded streams in {path}", archive_findings(namespace), None)
+    found += await attempt(f"the retention limits in {path}", _unused_limits(namespace), None)
     return found + await attempt(f"the merging of segments in {path}", _merging_disabled(namespace), None)
 
 
@@ -133,6 +140,28 @@ async def _ends_in_gap(stream: Stream) -> bool:
     except StreamEmptyError:
         return True
     return last.sequence_id < written[-1].sequence_id + written[-1].records - 1
+
+
+async def _unused_limits(namespace: Namespace) -> list[Finding]:
+    """Report the policies whose retention has a limit, but is off. Releases up to 0.7.0 stored that by default."""
+    tree, path = namespace.context.tree, namespace.path
+    listing = await tree.children(f"{path}/{SETTINGS.directory}")
+    names = [None, *map(SETTINGS.stream_of, listing.names if listing else ())]
+    paths = [settings_path(path, name) for name in names]
+    found = []
+    for name, record, node in zip(names, paths, await tree.get_many(paths), strict=True):
+        with suppress(StreamMetadataError):  # maintenance reports an invalid policy
+            retention = decode_policy(decode_settings(node, record), record).retention
+            if retention is not None and retention.has_limit and retention.mode is RetentionMode.NONE:
+                found.append(name or "the default policy")
+    if not found:
+        return []
+    what = f"these policies in {path} have a retention limit, but delete nothing: {examples(found)}"
+    advice = (
+        f"to apply a limit, run `bookkeeper stream policy STREAM --retention auto --namespace {shlex.quote(path)}`, "
+        "with --default in place of STREAM for the default policy"
+    )
+    return [Finding("retention-limit-unused", Severity.NOTE, what, advice)]
 
 
 async def _merging_disabled(namespace: Namespace) -> list[Finding]:

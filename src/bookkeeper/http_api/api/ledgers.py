@@ -8,6 +8,7 @@ from contextlib import aclosing
 from dataclasses import replace
 from typing import Any
 
+from ...errors import UnsafeOperationError
 from ...metadata.formats.ledger import serialize
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...types import LedgerState
@@ -69,7 +70,11 @@ class LedgerEndpoints:
         if "ledger_id" not in request.parameters:
             return text("Not ledger found. Should provide ledger_id=<id>", 404)
         ledger_id = request.integer("ledger_id")
-        await (await self._access.admin()).client.delete_ledger(ledger_id)
+        client = (await self._access.admin()).client
+        try:
+            await client.delete_ledger(ledger_id, ignore_stream=request.flag("ignore_stream"))
+        except UnsafeOperationError as error:
+            return text(str(error), 409)
         return as_json(f"Deleted ledger: {ledger_id}")
 
     async def list(self, request: Request) -> Reply:

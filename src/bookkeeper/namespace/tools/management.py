@@ -15,12 +15,14 @@ from ...errors import IncorrectParameterError, NotFoundError, NotOwnerError
 from ...metadata.walking import gather_bounded
 from ...streams.compaction.compactor import Compacted
 from ...streams.dlsn import DLSN, position_text
-from ...streams.names.windows import NEWEST
 from ...streams.reading.queries import count_records
-from ...streams.reading.segment_list import after
 from ...streams.reading.starts import EARLIEST
+from ...streams.retention.choice import OffloadedFiles
+from ...streams.retention.offloaded import Offloaded
 from ...streams.retention.truncation import Retained
 from ...streams.stream import Stream
+from ...topics.offloaded_files import offloaded_partitions
+from ...topics.topic import Topic
 from ...topics.topic_admin import topic_not_found
 from ..namespace import Namespace
 
@@ -46,18 +48,25 @@ class StreamManager:
     async def identity(self) -> int:
         return (await Stream.load(self._context, self._name)).records.life
 
-    async def identity_and_end(self) -> tuple[int, DLSN]:
-        stream = await Stream.load(self._context, self._name)
-        return stream.records.life, after(await stream.segments.listed(NEWEST))
-
-    async def overtaken(self, before: DLSN) -> Sequence[str]:
-        return await (await Stream.load(self._context, self._name)).overtaken(before)
+    async def truncation_risk(self, before: DLSN) -> str | None:
+        return await (await Stream.load(self._context, self._name)).truncation_risk(before)
 
     async def truncate(self, identity: int, before: DLSN, delete: bool) -> Retained:
         return await (await Stream.load(self._context, self._name, identity)).truncate(before, delete=delete)
 
-    async def delete(self, identity: int | None, *, ignore_topic: bool = False) -> None:
-        await self._namespace._delete(self._name, identity, 30.0, ignore_topic)
+    async def check_deletion(self, files: OffloadedFiles | None) -> tuple[int, OffloadedFiles | None]:
+        """Return the stream's identity, and what becomes of its offloaded files if it has any."""
+        stream = await Stream.load(self._context, self._name)
+        choice = await stream.files.check_deletion(files)
+        return stream.records.life, choice if stream.offloads.was_listed else None
+
+    async def delete(self, identity: int | None, files: OffloadedFiles | None, *, ignore_topic: bool = False) -> None:
+        await self._namespace._delete(self._name, identity, 30.0, ignore_topic, files)
+
+    async def hidden_files(self) -> Sequence[Offloaded]:
+        """Return the offloaded copies that are truncated, but whose files have not been deleted, oldest first."""
+        stream = await Stream.load(self._context, self._name)
+        return [copy async for copy in stream.offloads.hidden(stream.records.life)][::-1]
 
     async def compact(self) -> Compacted:
         """Compact however little has changed. Raises `IncorrectParameterError` without a compaction policy."""
@@ -83,6 +92,15 @@ class StreamManager:
             return known, {}
         history = (await self._namespace._for_query(self._name, recover=True)).history
         return known, {who: await count_records(history, start or EARLIEST, None) for who, start in known.items()}
+
+
+async def check_topic_deletion(
+    namespace: Namespace, name: str, files: OffloadedFiles | None
+) -> tuple[Topic, OffloadedFiles | None]:
+    """Return a topic with its id, and what its deletion does with its offloaded files if it has any."""
+    topic = await namespace.topics.identify(name)
+    choices = {await each.files.check_deletion(files) for each in await offloaded_partitions(namespace.context, topic)}
+    return topic, OffloadedFiles.DELETE if OffloadedFiles.DELETE in choices else next(iter(choices), None)
 
 
 async def topic_subscribers(namespace: Namespace, name: str, *, delete: str | None = None) -> dict[str, list[int]]:

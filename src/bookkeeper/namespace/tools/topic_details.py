@@ -6,6 +6,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from ...metadata.records.store import RoleRefused
+from ...streams.features import Feature
 from ...topics.acls import AclFilter, PatternType, ResourceType
 from ...topics.config_table import MAX_LONG
 from ...topics.configs import COMPACTING, RETENTION, ROLLING
@@ -30,6 +31,17 @@ async def main_settings(namespace: Namespace, topic: Topic) -> list[Setting]:
             unlimited = name in main and value in ("-1", str(MAX_LONG))
             found.append(Setting(name, "unlimited" if unlimited else value, "topic" if is_own else "inherited"))
     return found
+
+
+async def compaction_obstacle(namespace: Namespace, topic: Topic) -> str | None:
+    """Return what must hold before the compaction that a topic requests can be enabled, or None if nothing is amiss."""
+    context = namespace.context
+    for stream in topic.streams:
+        if await context.settings(stream).is_offloaded():
+            return "its offloaded segments are truncated"
+        if not await context.settings(stream).keyed():
+            return f"stream {stream} has the codec kv1"
+    return "all brokers are newer than 0.2.0" if await context.features.older_brokers(Feature.COMPACTION) else None
 
 
 async def topic_acls(namespace: Namespace, name: str) -> list[tuple[str, ...]]:

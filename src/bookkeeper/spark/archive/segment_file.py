@@ -1,14 +1,12 @@
 """Writes and verifies the Parquet file of a completed segment.
 
-    ARCHIVE/<stream, percent-encoded>/<segment, 18 digits>-<ledger>.parquet
-
-`streams.archive.parquet` describes the format and reads it.
+`streams.archive.layout` gives its name, and `streams.archive.parquet` describes the format and reads it.
 
 - A task writes to a temporary name, which Spark ignores, and computes checksums of the rows. It syncs the file, reads
   it back and compares checksums and record count. Then it renames the file and syncs the directories. Only then does
   the stream's index name it (`streams.retention.offloaded`).
 - A killed task leaves a temporary file, or a file that the index does not name. The next run syncs and reuses the
-  latter if it is of the same segment and matches the checksums in its footer.
+  latter if it is of the same cluster and segment, and matches the checksums in its footer.
 """
 
 from __future__ import annotations
@@ -18,7 +16,6 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import chain
-from urllib.parse import quote
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -46,11 +43,8 @@ class Archived:
     rows: int
     sums: str
     file_bytes: int
-
-
-def file_name(stream: str, number: int, ledger_id: int) -> str:
-    """Return the path of a segment's Parquet file, relative to the archive directory."""
-    return f"{quote(stream, safe='')}/{number:018d}-{ledger_id}.parquet"
+    reused: bool = False
+    """Whether an earlier attempt wrote the file, so that its rows have not been compared with the ledger."""
 
 
 def with_rows(
@@ -82,7 +76,7 @@ def archive(
 ) -> Archived:
     """Write a segment's Parquet file, or reuse an intact one from an earlier attempt.
 
-    - `identity`: names the segment uniquely, even across recreations of its stream.
+    - `identity`: names the cluster and the segment.
     - `rows`: the expected number of rows; negative for a partly truncated segment.
 
     Raises `ArchiveError` if the path holds another segment's file, or the new file fails verification.
@@ -128,7 +122,7 @@ def _existing(files: fs.FileSystem, path: str, identity: str) -> Archived | None
         return None  # damaged, so it is written again
     if str(sums) != footer.get(SUMS, b"").decode():
         return None
-    return Archived(sums.rows, str(sums), files.get_file_info(path).size)
+    return Archived(sums.rows, str(sums), files.get_file_info(path).size, reused=True)
 
 
 def _starts_by(files: fs.FileSystem, path: str, sequence_id: int) -> bool:
@@ -148,6 +142,16 @@ def verify(copy: Offloaded) -> None:
                 sums.add(batch)
     if str(sums) != copy.sums:
         raise ArchiveError(f"{copy.uri} is damaged: its rows do not match the checksums in the index")
+
+
+def is_other_file(copy: Offloaded) -> bool:
+    """Return whether the address of a copy holds an intact footer, but not that of the file which the index lists."""
+    try:
+        with opened(*open_files(copy.uri)) as parquet:
+            footer = parquet.metadata.metadata or {}
+    except (pa.ArrowException, OSError, KeyError, UnicodeDecodeError):
+        return False
+    return bool(footer.get(SUMS) != copy.sums.encode())
 
 
 def read_back(files: fs.FileSystem, path: str) -> RowSums:

@@ -4,7 +4,8 @@
 - A task writes a durable, verified file (`segment_file`) and then adds it to the stream's index. A killed job loses
   only what is not indexed yet.
 - Before any ledger is deleted, the driver opens its file, which catches a directory that only an executor can see.
-  Files from earlier runs are also synced and read in full. Subscribers are checked again just before the deletion.
+  Files from earlier runs are also synced, read in full and compared with their ledgers. The running brokers must open
+  a file of each stream (`archive_checks`). Subscribers are checked again just before the deletion.
 """
 
 from __future__ import annotations
@@ -15,25 +16,31 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
+from pyarrow import fs
 from pyspark.sql import SparkSession
 
-from ... import Codec, Namespace, RetentionMode, StreamSchema
+from ... import Codec, Namespace, StreamSchema
 from ...errors import IncorrectParameterError, NoSuchLedgerOnMetadataError
+from ...metadata.records.store import RoleRefused
 from ...metadata.walking import gather_bounded
 from ...runtime.api import Runtime
 from ...runtime.real import RealRuntime
-from ...streams.archive.parquet import COLUMNS, RAW_PAYLOAD, open_copy
+from ...streams.archive.allowed import checked_archive
+from ...streams.archive.layout import FileOwner, folder_of
+from ...streams.archive.parquet import COLUMNS, RAW_PAYLOAD, contents, open_copy
 from ...streams.dlsn import DLSN, LOWER_BOUND
 from ...streams.formats.segment import SegmentMetadata, Truncation
-from ...streams.retention.offloaded import Offloaded, compacted_error
+from ...streams.reading.archived import differs_from_ledger, ledger_contents
+from ...streams.retention.offloaded import Offloaded, SegmentTruncatedError, compacted_error
 from ...streams.stream import Stream
+from ...topics.archive_checks import ask_brokers
 from ...topics.catalog import Topics
-from ..archive.segment_file import archive, file_name, verify, with_rows
+from ..archive.segment_file import archive, is_other_file, verify, with_rows
 from ..bounds import ALL
 from ..errors import ArchiveError, plain_errors
-from ..files import join, location_of, open_files, reach, setting
+from ..files import join, locate, location_of, open_files, publish, reach, setting
 from ..planning import AT_ONCE, EntryRange, Snapshot, closed_metadata, cut
 from ..reading import RangeReader, ReadStats
 from ..session import Connected, namespace_session
@@ -49,6 +56,9 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 R = TypeVar("R")
+
+CONCURRENT_CHECKS = 4
+"""A broker responds to one request at a time, and each must be served within its time limit."""
 
 
 @dataclass(frozen=True)
@@ -69,6 +79,8 @@ class OffloadJob:
     """The maximum number of tasks, or None for one per segment."""
     repair: bool = False
     """Verify the files of segments that still have ledgers, and rewrite missing or damaged ones."""
+    ignore_brokers: bool = False
+    """Delete the ledgers even if a running broker cannot open the files."""
 
     def __post_init__(self) -> None:
         if self.older_than < 0 or self.keep < 0:
@@ -91,22 +103,27 @@ class OffloadJob:
 class Unit:
     """A segment that is to be offloaded."""
 
-    stream: str
+    owner: FileOwner
     life: int
     segment: SegmentMetadata
     entries: int
     bytes: int
     """Payload of the ledger."""
     keyed: bool
-    uri: str
+    folder: str
+    """The address of the directory for its file."""
     ranges: tuple[EntryRange, ...]
     indexed: Offloaded | None = None
     """For a repair: what the stream's offload index says about the segment's existing file."""
     schema: StreamSchema | None = None
 
-    def identity(self, namespace: str) -> str:
-        """Return text that identifies the segment uniquely, even if its stream is deleted and recreated."""
-        return f"{namespace} {self.stream}.{self.life} segment {self.segment.number} ledger {self.segment.ledger_id}"
+    @property
+    def stream(self) -> str:
+        return self.owner.stream
+
+    @property
+    def uri(self) -> str:
+        return join(self.folder, self.owner.file_name(self.segment))
 
     def as_dict(self) -> dict[str, Any]:
         """Return a JSON-serializable summary."""
@@ -124,12 +141,22 @@ class StreamPlan:
     """The segments of one stream that an offload copies and deletes."""
 
     name: str
+    life: int
     units: list[Unit]
+    own_files: set[str] | None = None
+    """Before a stream's first offload: the names of the files that an interrupted run may have left."""
     doomed: list[SegmentMetadata] = field(default_factory=list)
     """Segments whose ledgers are to be deleted."""
     relied_on: list[Offloaded] = field(default_factory=list)
-    """The files from earlier offloads that must be verified before their segments' ledgers are deleted."""
+    """The files from earlier offloads that must be compared with their ledgers before those are deleted."""
     kept: dict[str, Any] | None = None
+
+
+class StreamCopy(NamedTuple):
+    """An offloaded copy, with the name of its stream."""
+
+    stream: str
+    copy: Offloaded
 
 
 @dataclass(frozen=True)
@@ -177,21 +204,28 @@ def offload(
     Raises `ArchiveError` for a missing, damaged or foreign file, `StreamNotFoundError`, and the errors of a read.
     """
     began = time.monotonic()
+    checked_archive(job.location)
     reach(job.archive)  # a dry run refuses an unusable location too
     with plain_errors(), job.session() as here:
         plans = here.run(_plan(here.client, job, RealRuntime()))
+        for plan in plans:
+            _check_folder(plan)
+        here.run(_prepare(here.client, job, plans, apply=apply))
     units = [unit for plan in plans for unit in plan.units]
     planned = [unit.as_dict() for unit in units]
     report = OffloadReport(apply, job.location, len(plans), planned, namespace=job.options.reads.uri)
-    relied_on = [copy for plan in plans for copy in plan.relied_on]
     written = _offloaded(spark, job, units, on_progress) if apply and units else []
     for unit, copy in zip(units, written, strict=apply):
         report.offloaded.append({**unit.as_dict(), "rows": copy.rows, "uri": copy.uri, "file_bytes": copy.file_bytes})
     if job.delete:
-        _refuse(_problems([*relied_on, *written], full=False))
-        if apply and relied_on:
-            _refuse(_distributed(spark, job, relied_on, partial(_problems, full=True)))
+        earlier = [StreamCopy(plan.name, copy) for plan in plans for copy in plan.relied_on]
+        new = [StreamCopy(unit.stream, copy) for unit, copy in zip(units, written, strict=apply)]
+        _refuse(_unopened([*earlier, *new]))
+        if apply and earlier:
+            _refuse(_distributed(spark, job, earlier, partial(_differences, job)))
         with plain_errors(), job.session() as here:
+            if apply and not job.ignore_brokers:
+                here.run(_check_brokers(here.client, plans, [*earlier, *new]))
             for plan in plans:
                 gone = here.run(_delete(here.client, plan)) if apply and plan.doomed else plan.doomed
                 report.deleted.extend(_named(plan.name, segment) for segment in gone)
@@ -256,13 +290,7 @@ async def _plan_stream(namespace: Namespace, job: OffloadJob, name: str, complet
     done = await index.load(range(segments[0].number, segments[-1].last_number + 1) if segments else range(0))
     keyed = await namespace.codec(name) is Codec.KV1
     schema = await namespace.schema(name)  # read after the segments, so it has the versions of all their rows
-    retention = (await namespace.context.settings(name).policy()).retention
-    if retention is not None and retention.mode is RetentionMode.AUTO:
-        log.warning(
-            "the retention of stream %s does not wait for offload, and can delete segments that have no file; offload "
-            "well before they expire, or turn retention off and let the offload delete the ledgers",
-            name,
-        )
+    owner = await stream.files.owner()
 
     async def unit_of(segment: SegmentMetadata) -> Unit:
         ledger = await closed_metadata(namespace.client, segment.ledger_id)
@@ -273,13 +301,15 @@ async def _plan_stream(namespace: Namespace, job: OffloadJob, name: str, complet
             )
         last, copy = ledger.last_entry_id, done.get(segment.number)
         ranges = tuple(cut(Snapshot(ledger, last, ledger.length), ALL.within(segment.first.entry, last)))
-        uri = copy.uri if copy else join(job.location, file_name(name, segment.number, segment.ledger_id))
-        return Unit(name, life, segment, last + 1, ledger.length, keyed, uri, ranges, copy, schema)
+        folder = str(folder_of(locate(copy.uri))) if copy else join(job.location, owner.folder)
+        return Unit(owner, life, segment, last + 1, ledger.length, keyed, folder, ranges, copy, schema)
 
     due = wanted(segments, done.keys(), completed_before, job.keep)
     if job.repair:
         due += await _repairable(namespace, segments, done.values())
-    plan = StreamPlan(name, await gather_bounded(unit_of, due, AT_ONCE))
+    plan = StreamPlan(name, life, await gather_bounded(unit_of, due, AT_ONCE))
+    if not await index.exists(life):
+        plan.own_files = {owner.file_name(segment) for segment in segments}
     if job.delete:
         plan.doomed, reason = deletion(segments, done, completed_before, job.keep, await _unread(namespace, name))
         copied = {segment.number for segment in due}
@@ -306,6 +336,45 @@ async def _repairable(
     return found
 
 
+def _check_folder(plan: StreamPlan) -> None:
+    """Refuse to begin in a directory with files of another cluster, or of an earlier stream of this name. Programs that
+    read the directory would take those rows for the stream's."""
+    if plan.own_files is None or not plan.units:
+        return
+    folder = plan.units[0].folder
+    files, path = open_files(folder)
+    try:
+        found = files.get_file_info(fs.FileSelector(path, allow_not_found=True))
+    except OSError as error:
+        raise ArchiveError(f"cannot list {folder}: {error}") from error
+    names = {each.base_name for each in found if each.is_file and each.extension == "parquet"}
+    if foreign := names - plan.own_files:
+        raise ArchiveError(
+            f"{folder} has files of another cluster or of an earlier stream named {plan.name}, such as {min(foreign)}: "
+            "choose another archive, or move the files away if no cluster uses them"
+        )
+
+
+async def _prepare(namespace: Namespace, job: OffloadJob, plans: Sequence[StreamPlan], *, apply: bool) -> None:
+    """Check that the job may open the files of earlier runs. With `apply`, allow the archive, and begin the indexes."""
+    context = namespace.context
+    units = [unit for plan in plans for unit in plan.units]
+    if apply and await context.archives.refused([job.location]):
+        try:
+            await context.allow_archive(job.location)
+        except RoleRefused:
+            raise ArchiveError(
+                f"servers may not open files in {job.location}, and this profile's role cannot allow that. Ask an "
+                f"administrator to run `{context.archives.command_to_add(job.location)}`"
+            ) from None
+    repaired = [unit.indexed for unit in units if unit.indexed is not None]
+    relied_on = [copy for plan in plans for copy in plan.relied_on]
+    await context.archives.check(*(copy.uri for copy in [*repaired, *relied_on]))
+    for plan in plans:
+        if apply and plan.units:
+            await context.offloads(plan.name).begin(plan.life)
+
+
 # --- files ---
 
 
@@ -330,6 +399,21 @@ def _offloaded(
 
 def _offload_one(here: Connected[Namespace], job: OffloadJob, unit: Unit) -> Offloaded:
     """Write a segment's Parquet file, and then add it to the stream's offload index. Runs in a task."""
+    if unit.indexed is not None:
+        return _repair(here, job, unit, unit.indexed)
+    copy = _write(here, job, unit)
+    try:
+        here.run(here.client.context.offloads(unit.stream).add(copy, unit.life))
+    except SegmentTruncatedError:  # no index will ever list the file, so nothing else would delete it
+        files, path = open_files(copy.uri)
+        with suppress(FileNotFoundError):
+            files.delete_file(path)
+        raise
+    return copy
+
+
+def _write(here: Connected[Namespace], job: OffloadJob, unit: Unit) -> Offloaded:
+    """Write a file with the records of a segment's ledger, or find one, and return its index record."""
     namespace, segment, tally = here.client, unit.segment, ReadStats()
     reads = replace(job.options.reads, fail_on_data_loss=True)  # the file will stand in for the whole ledger
     first = (segment.first.entry, segment.first.slot)
@@ -340,36 +424,64 @@ def _offload_one(here: Connected[Namespace], job: OffloadJob, unit: Unit) -> Off
     rows = segment.records if segment.truncation is Truncation.ACTIVE else -1
     with closing(here.stream(RangeReader(namespace.client, unit.ranges, reads, tally).pieces())) as pieces:
         schema, batches = with_rows(maker.schema, maker.batches(pieces), unit.schema)
-        made = archive(files, path, unit.identity(namespace.path), schema, batches, rows)
+        made = archive(files, path, unit.owner.identity(segment), schema, batches, rows)
     tally.report()
-    if unit.indexed is not None:
-        if made.sums != unit.indexed.sums:
-            raise ArchiveError(
-                f"cannot reproduce {unit.uri}: the codec or truncation of {unit.stream} changed since the offload; "
-                "restore the file from a backup"
-            )
-        return unit.indexed
     copy = Offloaded(
         segment, segment.sequence_id, unit.entries, unit.bytes, made.rows, unit.uri, made.file_bytes, made.sums
     )
-    here.run(namespace.context.offloads(unit.stream).add(copy, unit.life))
+    if made.reused:
+        _compare(here, StreamCopy(unit.stream, copy))
     return copy
+
+
+def _repair(here: Connected[Namespace], job: OffloadJob, unit: Unit, indexed: Offloaded) -> Offloaded:
+    """Replace a listed file that is missing, damaged or not a copy of the ledger, and return the index record."""
+    with suppress(ArchiveError):
+        verify(indexed)
+        _compare(here, StreamCopy(unit.stream, indexed))
+        return indexed
+    copy = _write(here, job, unit)
+    if copy.sums == indexed.sums and not is_other_file(indexed):  # the record stays valid for readers that cache it
+        if copy.uri != indexed.uri:
+            files, path = open_files(copy.uri)
+            publish(files, path, open_files(indexed.uri)[1])
+        return indexed
+    here.run(here.client.context.offloads(unit.stream).replace(copy, unit.life))  # the old file may be another's
+    return copy
+
+
+def _compare(here: Connected[Namespace], listed: StreamCopy) -> None:
+    """Raise `ArchiveError` unless readers get the same records from a file as from its ledger, if that still exists."""
+    copy = listed.copy
+    stream = here.run(Stream.load(here.client.context, listed.stream))
+    in_file = contents(copy, keyed=here.run(stream.settings.keyed()), setting=setting)
+    in_ledger = here.run(ledger_contents(stream.segments, copy))
+    if in_ledger is not None and not in_ledger.equals(in_file):
+        raise differs_from_ledger(copy)
 
 
 # --- deleting ledgers ---
 
 
-def _problems(copies: Iterable[Offloaded], *, full: bool) -> Iterator[str]:
-    """Yield a message for each missing or damaged offloaded file. Checks only Parquet footers unless `full` is set."""
-    for copy in copies:
+def _unopened(copies: Iterable[StreamCopy]) -> Iterator[str]:
+    """Yield a message for each file that is missing, or whose footer is damaged."""
+    for _, copy in copies:
         try:
-            if full:
-                verify(copy)
-            else:
-                with open_copy(copy.uri, copy.rows, copy.sums, setting):
-                    pass
+            with open_copy(copy.uri, copy.rows, copy.sums, setting):
+                pass
         except ArchiveError as error:
             yield " ".join(str(error).split())
+
+
+def _differences(job: OffloadJob, copies: Iterable[StreamCopy]) -> Iterator[str]:
+    """Yield a message for each file that is damaged, or differs from its ledger. Runs in a task."""
+    with plain_errors(), job.session() as here:
+        for listed in copies:
+            try:
+                verify(listed.copy)
+                _compare(here, listed)
+            except ArchiveError as error:
+                yield " ".join(str(error).split())
 
 
 def _refuse(problems: Iterable[str]) -> None:
@@ -378,6 +490,19 @@ def _refuse(problems: Iterable[str]) -> None:
             f"{problem}; no ledger was deleted. Check that the driver and all executors share the archive, "
             "and rewrite missing or damaged files with --repair (repair=True)"
         )
+
+
+async def _check_brokers(namespace: Namespace, plans: Sequence[StreamPlan], copies: Sequence[StreamCopy]) -> None:
+    """Have the brokers open one file in each directory whose files are about to become the only copies."""
+    doomed = {(plan.name, segment.number) for plan in plans for segment in plan.doomed}
+    samples = {copy.uri.rpartition("/")[0]: copy for stream, copy in copies if (stream, copy.segment.number) in doomed}
+    try:
+        await gather_bounded(partial(ask_brokers, namespace.context), samples.values(), CONCURRENT_CHECKS)
+    except ArchiveError as error:
+        raise ArchiveError(
+            f"{error}. No ledger was deleted. Give the brokers access to the archive; or if no Kafka client reads "
+            "these streams, pass --ignore-brokers (ignore_brokers=True)"
+        ) from None
 
 
 async def _delete(namespace: Namespace, plan: StreamPlan) -> Sequence[SegmentMetadata]:

@@ -122,13 +122,13 @@ class TaskAppender:
             await self._close_writers()
         try:
             return await self._namespace.open_writer(
-                stream, policy=self._policy, lock_timeout=0 if self._open else self._timeout
+                stream, policy=self._policy, lock_timeout=0 if self._open else self._timeout, encoded=True
             )
         except NotOwnerError:
             if not self._open:
                 raise
         await self._close_writers()
-        return await self._namespace.open_writer(stream, policy=self._policy, lock_timeout=self._timeout)
+        return await self._namespace.open_writer(stream, policy=self._policy, lock_timeout=self._timeout, encoded=True)
 
     async def _make_keyed(self, stream: str) -> None:
         """Switch a stream to the record format with keys and headers, even if another task does so concurrently."""

@@ -11,7 +11,6 @@ import logging
 import shlex
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import replace
 from itertools import repeat
 
 import numpy as np
@@ -176,4 +175,4 @@ async def make_keyed(namespace: Namespace, stream: str) -> None:
     Raises `StreamNotFoundError`, or `StreamConflictError` on a concurrent change.
     """
     if await namespace.codec(stream) is not Codec.KV1:
-        await namespace.set_policy(replace(await namespace.policy(stream), codec=Codec.KV1), stream)
+        await namespace.update_policy(stream, codec=Codec.KV1, encoded=True)  # it has no records yet

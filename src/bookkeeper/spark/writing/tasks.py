@@ -253,7 +253,10 @@ class TaskWriter:
             self._rows += len(payloads)
             return
         try:
-            await (segment.append_large if large else segment.append_batch)(payloads, txids=txids)
+            if large:
+                await segment.append_large(payloads, txids=txids)
+            else:
+                await segment.append_batch(payloads, txids=txids, encoded=True)
         except RecordTooLargeError as error:
             raise too_large(stream, payloads, self._rows, error) from None
         self._rows += len(payloads)

@@ -11,13 +11,13 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 from posixpath import normpath
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
-import pyarrow as pa
-from pyarrow import fs
-
 from ...errors import ConfigurationError
+
+if TYPE_CHECKING:  # only `Location.open` needs it
+    from pyarrow import fs
 
 Setting = Callable[[str], str | None]
 """Looks up a Hadoop setting, such as `fs.s3a.endpoint`."""
@@ -29,6 +29,9 @@ ARROW_SCHEMES = ("viewfs", "gs", "gcs", "abfs", "abfss")
 _URI = re.compile(r"([A-Za-z][\w+.-]+):(?://([^/?]*)|(?=/))(.*?)(?:\?(\w+=.*))?", re.DOTALL)
 _AWS_REGION = re.compile(r"[.-]([a-z]{2}(?:-gov|-iso[a-z]?)?-[a-z]+-\d+)\.(?:vpce\.)?amazonaws\.com(?:\.cn)?(?::\d+)?$")
 """The region in a regional, dual-stack, FIPS or VPC endpoint."""
+
+_SECRET_OPTIONS = frozenset({"access_key", "secret_key", "session_token", "sig"})
+"""The last is the signature of Azure's shared access tokens."""
 
 
 class LocationError(ConfigurationError):
@@ -99,6 +102,26 @@ class Location:
             return f"file://{self.plain_path}"
         return f"{self.scheme}://{self.host}{self.plain_path}"
 
+    @property
+    def has_credentials(self) -> bool:
+        user = self.authority.rpartition("@")[0]
+        return ":" in user or not _SECRET_OPTIONS.isdisjoint(dict(parse_qsl(self.query)))
+
+    def contains(self, other: Location) -> bool:
+        """Return whether `other` is this directory or lies below it, in the same store and with the same options."""
+        own = [part for part in self.plain_path.split("/") if part]
+        parts = [part for part in other.plain_path.split("/") if part]
+        is_below = parts[: len(own)] == own and ".." not in parts[len(own) :]
+        return is_below and self._store == other._store
+
+    @property
+    def _store(self) -> tuple[str, str, list[tuple[str, str]]]:
+        """All but the path that decides what `open` connects to."""
+        if self.is_local:
+            return "", "", []
+        options = sorted(parse_qsl(self.query, keep_blank_values=True), key=lambda option: option[0])
+        return "s3" if self.is_s3 else self.scheme, self.authority, options
+
     def join(self, name: str) -> Location:
         """Return the location of `name` inside this directory. The name is not percent-encoded."""
         return replace(self, path=f"{self.path.removesuffix('/')}/{name}")
@@ -112,6 +135,9 @@ class Location:
 
     def open(self, setting: Setting | None = None) -> tuple[fs.FileSystem, str]:
         """Return the file system and the path in it. Raises `LocationError`."""
+        import pyarrow as pa
+        from pyarrow import fs
+
         if self.is_local:
             return fs.LocalFileSystem(), self.plain_path.rstrip("/") or "/"
         uri = replace(self, scheme="s3" if self.is_s3 else self.scheme, path=quote(self.plain_path))

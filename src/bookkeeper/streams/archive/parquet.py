@@ -27,6 +27,7 @@ from ..dlsn import DLSN
 from ..formats.keyed import Codec, encode_keyed
 from ..formats.stored import StoredRecords
 from ..retention.offloaded import Offloaded
+from .contents import Contents
 from .errors import ArchiveError
 from .location import Location, LocationError, Setting
 
@@ -96,13 +97,15 @@ def first_from(
     return None
 
 
-def entries(copy: Offloaded, start: DLSN, *, keyed: bool) -> Iterator[list[tuple[int, StoredRecords]]]:
+def entries(
+    copy: Offloaded, start: DLSN, *, keyed: bool, setting: Setting | None = None
+) -> Iterator[list[tuple[int, StoredRecords]]]:
     """Read an offloaded segment from `start` on, yielding lists of (entry id, records). Raises `ArchiveError`."""
     if start.segment > copy.segment.number:
         return
     chunk: list[tuple[int, StoredRecords]] = []
     count, step, base = 0, chunk_rows(copy), copy.segment.sequence_id - 1
-    for entry, rows in groupby(_rows(copy, start, keyed), itemgetter(0)):
+    for entry, rows in groupby(_rows(copy, start, keyed, setting), itemgetter(0)):
         _, slots, sequence_ids, txids, payloads = zip(*rows, strict=True)
         chunk.append((entry, StoredRecords(slots, None, [each - base for each in sequence_ids], txids, payloads)))
         count += len(slots)
@@ -113,13 +116,64 @@ def entries(copy: Offloaded, start: DLSN, *, keyed: bool) -> Iterator[list[tuple
         yield chunk
 
 
+def contents(copy: Offloaded, *, keyed: bool, setting: Setting | None = None) -> Contents:
+    """Read and summarise the retained records of an offloaded segment. Raises `ArchiveError`."""
+    found = Contents()
+    for chunk in entries(copy, copy.segment.first, keyed=keyed, setting=setting):
+        for entry, users in chunk:
+            found.add(entry, users)
+    return found
+
+
+def identity_of(copy: Offloaded) -> str:
+    """Check the footer of an offloaded segment's file, and return the identity in it. Raises `ArchiveError`."""
+    with open_copy(copy.uri, copy.rows, copy.sums) as parquet:
+        return str(parquet.metadata.metadata.get(SEGMENT, b"").decode())
+
+
+def delete(copy: Offloaded, identity: str, *, dry_run: bool) -> None:
+    """Delete an offloaded segment's file, unless it is gone already. Raises `ArchiveError` if the file's footer does
+    not have this identity, or the store fails."""
+    try:
+        files, path = Location.parse(copy.uri).open()
+        if files.get_file_info(path).type is fs.FileType.NotFound:
+            _check_mounted(files, path)
+        elif identity_of(copy) != identity:
+            raise ArchiveError(
+                f"{copy.uri} is not deleted, because nothing in it shows that it is this cluster's, as with all files "
+                "of release 0.7.0 and earlier. If no other cluster uses it, delete it yourself"
+            )
+        elif not dry_run:
+            files.delete_file(path)
+    except (pa.ArrowException, OSError, LocationError, ArchiveError) as error:
+        if _is_missing(error):
+            return  # another client has just deleted it
+        if isinstance(error, ArchiveError):
+            raise
+        raise ArchiveError(f"cannot delete the offloaded file {copy.uri}: {error}") from error
+
+
+def _is_missing(error: Exception) -> bool:
+    return isinstance(error, FileNotFoundError) or isinstance(error.__cause__, FileNotFoundError)
+
+
+def _check_mounted(files: fs.FileSystem, path: str) -> None:
+    """A local file also seems to be gone on a machine that lacks the archive. No deletion removes its directory."""
+    folder = path.rpartition("/")[0]
+    if isinstance(files, fs.LocalFileSystem) and files.get_file_info(folder).type is not fs.FileType.Directory:
+        raise ArchiveError(
+            f"cannot delete {path}: this machine has no directory {folder}. Mount the archive here; or if you have "
+            "removed that directory, create it again"
+        )
+
+
 def chunk_rows(copy: Offloaded) -> int:
     """Return how many rows of a file to decode at a time."""
     return max(1, min(CHUNK_ROWS, CHUNK_BYTES * copy.rows // max(copy.bytes, 1)))
 
 
-def _rows(copy: Offloaded, start: DLSN, keyed: bool) -> Iterator[_Row]:
-    with open_copy(copy.uri, copy.rows, copy.sums) as parquet:
+def _rows(copy: Offloaded, start: DLSN, keyed: bool, setting: Setting | None) -> Iterator[_Row]:
+    with open_copy(copy.uri, copy.rows, copy.sums, setting) as parquet:
         codec = parquet.metadata.metadata.get(CODEC)
         if codec is not None:
             keyed = codec == Codec.KV1.value.encode()

@@ -1,10 +1,10 @@
-"""Reads an offloaded segment from asyncio code. The import of pyarrow, I/O and decoding run on a worker thread."""
+"""Reads and deletes offloaded files from asyncio code. The import of pyarrow, I/O and decoding run on a thread."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Generator, Iterator
+from collections.abc import AsyncGenerator, Callable, Generator, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from ..dlsn import DLSN
 from .errors import ArchiveError
@@ -13,6 +13,8 @@ if TYPE_CHECKING:  # these load the whole client, which Spark's planning process
     from ...runtime.api import Runtime
     from ..formats.stored import StoredRecords
     from ..retention.offloaded import Offloaded
+
+T = TypeVar("T")
 
 
 async def read_entries(
@@ -35,24 +37,51 @@ async def read_entries(
 
 async def find_txid(runtime: Runtime, copy: Offloaded, txid: int) -> DLSN | None:
     """Return the position of the first record with at least this transaction id, if any. Raises `ArchiveError`."""
+
+    def find() -> tuple[int, int] | None:
+        from .parquet import first_from
+
+        return first_from(copy.uri, copy.rows, txid, copy.sums)
+
+    found = await _on_worker(runtime, copy, find)
+    return None if found is None else max(DLSN(copy.segment.number, *found), copy.segment.first)
+
+
+async def read_identity(runtime: Runtime, copy: Offloaded) -> str:
+    """Check that this process can open an offloaded segment's file, and return its identity. Raises `ArchiveError`."""
+
+    def read() -> str:
+        from .parquet import identity_of
+
+        return identity_of(copy)
+
+    return await _on_worker(runtime, copy, read)
+
+
+async def delete_file(runtime: Runtime, copy: Offloaded, identity: str, *, dry_run: bool = False) -> None:
+    """Delete an offloaded segment's file if it exists. Raises `ArchiveError`, also unless it has this identity."""
+
+    def remove() -> None:
+        from .parquet import delete
+
+        delete(copy, identity, dry_run=dry_run)
+
+    await _on_worker(runtime, copy, remove)
+
+
+async def _on_worker(runtime: Runtime, copy: Offloaded, work: Callable[[], T]) -> T:
     worker = runtime.workers("stream-archive")
     try:
-        found = await worker.submit(_first_from, copy, txid)
+        with _needs_arrow(copy):
+            return await worker.submit(work)
     finally:
         await worker.close()
-    return None if found is None else max(DLSN(copy.segment.number, *found), copy.segment.first)
 
 
 def _chunks(copy: Offloaded, start: DLSN, keyed: bool) -> Generator[list[tuple[int, StoredRecords]], None, None]:
     with _needs_arrow(copy):
         from .parquet import entries
     yield from entries(copy, max(start, copy.segment.first), keyed=keyed)
-
-
-def _first_from(copy: Offloaded, txid: int) -> tuple[int, int] | None:
-    with _needs_arrow(copy):
-        from .parquet import first_from
-    return first_from(copy.uri, copy.rows, txid, copy.sums)
 
 
 @contextmanager

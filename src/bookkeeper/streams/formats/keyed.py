@@ -50,6 +50,12 @@ class Codec(StrEnum):
     """Values with keys, headers and timestamps."""
 
 
+class EncodedRecord(bytes):
+    """The result of `KeyedRecord.encode`. A writer tells it from a value with the same bytes by its type."""
+
+    __slots__ = ()
+
+
 @dataclass(frozen=True, slots=True)
 class KeyedRecord:
     """A Kafka-style record with a key, headers and a timestamp. `encode` it for `append_batch` or `append_many`."""
@@ -65,7 +71,7 @@ class KeyedRecord:
 
     def encode(self) -> bytes:
         """Encode all fields as one payload. Raises `IncorrectParameterError` for a timestamp out of range."""
-        return encode_keyed(self.value, self.key, self.headers, self.event_ms)
+        return EncodedRecord(encode_keyed(self.value, self.key, self.headers, self.event_ms))
 
     @classmethod
     def decode(cls, payload: bytes) -> KeyedRecord:
@@ -114,6 +120,11 @@ def decode_keyed(payload: bytes) -> KeyedRecord:
         return _decode(payload) if payload.startswith(MAGIC) else KeyedRecord(payload)
     except (ValueError, IndexError):
         return KeyedRecord(payload)
+
+
+def is_encoded(payload: bytes) -> bool:
+    """Return whether the readers of a keyed stream take a payload for anything but a plain value."""
+    return payload.startswith(MAGIC) and decode_keyed(payload).value != payload
 
 
 def stamped_from(payloads: Sequence[bytes], ms: int, *, or_unstamped: bool) -> list[int]:

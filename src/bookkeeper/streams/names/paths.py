@@ -21,6 +21,8 @@ Outside the streams, and unknown to Java:
 
 <namespace>/.retention/<name, percent-encoded>.<life>    how far the stream is to be truncated (`retention.mark`)
 <namespace>/.offload/<name, percent-encoded>.<life>      the index of offloaded segments (`offloaded`)
+<namespace>/.offload/.checks                             asks brokers to open a file (`topics.archive_checks`)
+<namespace>/.archives                                    where offloaded files may lie (`archive.allowed`)
 <namespace>/.retired/<hash of the name>                  a stream of this name was deleted or renamed (`retired`)
 <namespace>/.intents/<ledger id>                         a ledger that is in no segment (`intents`)
 """

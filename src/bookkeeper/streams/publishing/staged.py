@@ -10,6 +10,7 @@ import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing
 from dataclasses import replace
+from functools import partial
 from itertools import pairwise
 from types import TracebackType
 from typing import Self
@@ -29,11 +30,12 @@ from ..errors import (
     transmit_error,
 )
 from ..formats.entry import decode_entry
+from ..formats.keyed import Codec
 from ..formats.label import flag_as_draft
 from ..formats.records import END_TXID, LARGEST_PAYLOAD
 from ..policies.writing import WritePolicy
 from ..segments.ledgers import StreamLedgers, marked_with
-from ..writing.arguments import checked_batch
+from ..writing.arguments import PayloadCheck, checked_batch, checked_payload, checked_value
 from ..writing.packing import Entry, EntryPacker, LargeRecord, split_at_large
 from .drafts import UNSTAMPED, SegmentDraft
 from .staging import add_token, beat, open_run, token_path
@@ -50,6 +52,7 @@ class Staging:
         path: str,
         ledgers: Callable[[str], Awaitable[StreamLedgers]],
         clock: ClusterClock | None = None,
+        codec: Callable[[str], Awaitable[Codec]] | None = None,
     ) -> None:
         self.path = path
         """The run's path; pass it to `join_staging` in other processes."""
@@ -57,6 +60,7 @@ class Staging:
         self._runtime = runtime
         self._ledgers = ledgers
         self._clock = clock
+        self._codec = codec
 
     async def open_segment(self, stream: str, policy: WritePolicy | None = None) -> StagedSegment:
         """Start an unpublished segment for a stream, in a new ledger with the stream's replication.
@@ -81,7 +85,8 @@ class Staging:
             with contextlib.suppress(NoSuchRecord):
                 await self._tree.delete(token)
 
-        segment = StagedSegment(ledger, policy or WritePolicy(), give_up)
+        codec = None if self._codec is None else partial(self._codec, stream)
+        segment = StagedSegment(ledger, policy or WritePolicy(), give_up, codec)
         try:
             await open_run(self._tree, self.path)
         except StagingLostError:  # the collector may have run before the ledger existed
@@ -122,7 +127,15 @@ class StagedSegment(HidesInternals, internal="append_bodies append_large"):
     Leaving the `async with` block without calling `finish` deletes the ledger. After a failure, use a new instance.
     """
 
-    def __init__(self, ledger: LedgerAdvWriter, policy: WritePolicy, give_up: Callable[[], Awaitable[object]]) -> None:
+    def __init__(
+        self,
+        ledger: LedgerAdvWriter,
+        policy: WritePolicy,
+        give_up: Callable[[], Awaitable[object]],
+        codec: Callable[[], Awaitable[Codec]] | None = None,
+    ) -> None:
+        self._read_codec = codec
+        self._check_payload: PayloadCheck | None = None
         self._ledger = ledger
         self._packer = EntryPacker(0, policy, UNSTAMPED)
         self._compression = policy.compression
@@ -148,17 +161,25 @@ class StagedSegment(HidesInternals, internal="append_bodies append_large"):
         return self._packer.last_txid
 
     async def append_batch(
-        self, payloads: Sequence[bytes], *, txids: Sequence[int] | None = None, as_sets: bool = False
+        self,
+        payloads: Sequence[bytes],
+        *,
+        txids: Sequence[int] | None = None,
+        as_sets: bool = False,
+        encoded: bool = False,
     ) -> None:
         """Add records to this unpublished segment. Call `finish` to wait until they are stored.
 
         - `txids`: non-decreasing transaction ids, for all of the segment's records or none. Default: set on publishing.
         - `as_sets`: use record sets, whose overhead is 4 bytes per record instead of 20. Not allowed with `txids`.
+        - `encoded`: as for `Namespace.open_writer`.
 
-        Raises `TransmitError`; or, before adding anything, `WrongTypeError`, `RecordTooLargeError` or `TxidOrderError`.
+        Raises `TransmitError`; or, before adding anything, `IncorrectParameterError`, `RecordTooLargeError` or
+        `TxidOrderError`.
         """
         self._check()
-        payloads, _ = checked_batch(payloads, None, None, as_sets)
+        check = checked_payload if encoded else await self._value_check()
+        payloads, _ = checked_batch(payloads, None, None, as_sets, check)
         if not payloads:
             return
         self._accept_txids(len(payloads), txids, as_sets)
@@ -168,11 +189,17 @@ class StagedSegment(HidesInternals, internal="append_bodies append_large"):
         )
         await self._send(entries)
 
+    async def _value_check(self) -> PayloadCheck:
+        if self._check_payload is None:
+            is_keyed = self._read_codec is not None and await self._read_codec() is Codec.KV1
+            self._check_payload = checked_value if is_keyed else checked_payload
+        return self._check_payload
+
     async def append_large(self, payloads: Sequence[bytes], *, txids: Sequence[int] | None = None) -> None:
-        """Add records like `append_batch`, but leave the size limit to the caller."""
+        """Add encoded records like `append_batch`, but leave the size limit to the caller."""
         for some, ids in split_at_large(payloads, txids):
             if len(some[0]) <= LARGEST_PAYLOAD:
-                await self.append_batch(some, txids=ids)
+                await self.append_batch(some, txids=ids, encoded=True)
                 continue
             self._check()
             self._accept_txids(1, ids, as_sets=False)

@@ -16,7 +16,7 @@ from ..formats.segment import SegmentMetadata, Truncation
 from ..names.paths import LogPaths
 from ..names.windows import NEWEST, Focus, Window, omits_newer, omits_older
 from ..retention.mark import Mark, read_mark
-from ..retention.offloaded import OffloadIndex, with_copies
+from ..retention.offloaded import Offloaded, OffloadIndex, with_copies
 from ..rows.schema import StreamSchema
 from ..segments.store import SegmentStore
 from ..segments.tags import first_unseen, has_issuer
@@ -25,7 +25,7 @@ from ..transactions.notices import Outcomes
 from .archived import ArchivedSegment
 from .cursor import SegmentCursor
 from .decisions import Decisions, Undecided
-from .segment_list import after, lacks_number, numbered, retained, still_retained, version_of
+from .segment_list import after, lacks_number, missing_ids, numbered, retained, still_retained, version_of
 from .starts import EARLIEST
 
 END = DLSN(2**62, 0, 0)
@@ -253,10 +253,29 @@ class History:
 
     async def archived(self, segment: SegmentMetadata, error: BKError) -> ArchivedSegment | None:
         """Return the offloaded file of a segment whose ledger failed with `error`, if it has one by now."""
-        copy = None if self._context is None else await self.offloads.get(segment.number)
+        if self._context is None:
+            return None
+        copy = await self.offloads.get(segment.number)
         if copy is None or copy.segment.ledger_id != segment.ledger_id:
             return None
-        return ArchivedSegment(self.runtime, segment, copy, await self.keyed(), error)
+        await self.check_allowed(copy)
+
+        async def is_retained() -> bool:
+            return await self.offloads.get(segment.number) is not None
+
+        return ArchivedSegment(self.runtime, segment, copy, await self.keyed(), error, is_retained)
+
+    async def check_allowed(self, copy: Offloaded) -> None:
+        """Raise `ArchiveError` unless a copy's file lies in an archive that an administrator has allowed."""
+        assert self._context is not None
+        await self._context.archives.check(copy.uri)
+
+    async def gaps(self) -> list[range]:
+        """Return the sequence ids that are missing after offloaded records. Up to release 0.7.0, retention deleted
+        segments that had no file yet."""
+        if not await self.offloads.may_have_gaps():
+            return []
+        return missing_ids(await self.segments())
 
 
 def _decides(window: Window[SegmentMetadata], position: DLSN) -> bool:

@@ -435,6 +435,7 @@ class RangePlanner:
     async def find_txid(self, txid: int) -> DLSN:
         """Return the position of the first record with at least this transaction id, else the end."""
         if (copy := self.file_to_search(txid)) is not None:
+            await self.history.check_allowed(copy)
             return await archive.find_txid(self.history.runtime, copy, txid) or copy.segment.end
         return await _at_txid(self.history, self.layout.segments, txid)
 

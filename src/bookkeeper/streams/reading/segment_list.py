@@ -105,6 +105,18 @@ def has_gap(segments: Sequence[SegmentMetadata]) -> bool:
     return any(after.number > before.last_number + 1 for before, after in pairwise(segments))
 
 
+def missing_ids(segments: Sequence[SegmentMetadata]) -> list[range]:
+    """Return the sequence ids after a complete list's first retained record that no retained segment has."""
+    known = with_offsets(segments)
+    kept = retained(known)
+    if not kept:
+        return []
+    starts = [each.sequence_id for each in kept[1:]]
+    starts.append(known[-1].sequence_id + known[-1].records)
+    gaps = (range(each.sequence_id + each.records, start) for each, start in zip(kept, starts, strict=True))
+    return [gap for gap in gaps if gap]
+
+
 def lacks_number(segment: SegmentMetadata) -> bool:
     """Return whether the sequence id of an in-progress segment's first record has yet to be determined."""
     return not segment.completed and segment.version >= FIRST_WITH_SEQUENCE and segment.start_sequence_id == -1

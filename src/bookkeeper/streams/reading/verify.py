@@ -1,7 +1,8 @@
 """Verifies a stream's integrity (spec streams §4.3, §5.4, §9.2).
 
 The segment list is checked first, then each segment against its ledger: every record is readable, record numbers are
-consecutive, transaction ids never decrease, and the metadata matches the end. Nothing is changed or fenced.
+consecutive, transaction ids never decrease, and the metadata matches the end. An offloaded file is read whole, and
+compared with the ledger while that exists. Nothing is changed or fenced.
 """
 
 from __future__ import annotations
@@ -13,6 +14,8 @@ from dataclasses import dataclass, field
 from ...client.entry import LedgerEntry
 from ...client.reader import LedgerReader
 from ...errors import BKError, MetadataError, NoSuchLedgerError, NoSuchLedgerOnMetadataError
+from ..archive import ArchiveError
+from ..archive.contents import Contents
 from ..dlsn import DLSN
 from ..errors import CorruptEntryError, SegmentFormatError
 from ..formats.blocks import decode_block
@@ -21,7 +24,10 @@ from ..formats.kinds import is_user
 from ..formats.records import END, END_TXID
 from ..formats.segment import FIRST_NUMBERED, FIRST_WITH_SEQUENCE, SegmentMetadata, Truncation
 from ..names.windows import Focus
+from ..retention.offloaded import Offloaded, with_copies
 from ..segments.store import SegmentStore
+from .archived import differs_from_ledger, file_contents, ledger_contents
+from .history import History
 from .original import visible_end
 
 MAX_FINDINGS = 100
@@ -41,27 +47,79 @@ class CheckedSegment:
     findings: list[str] = field(default_factory=list)
     """One line per problem; empty if the segment is intact."""
     is_gone: bool = False
-    """Whether its ledger was deleted, which is normal for a truncated segment."""
+    """Whether its ledger was deleted, which is normal for a truncated or offloaded segment."""
+    file: str | None = None
+    """The address of its offloaded file, if it has one."""
 
     def find(self, what: str) -> None:
         if len(self.findings) < MAX_FINDINGS:
             self.findings.append(what)
 
 
-async def verify_stream(store: SegmentStore) -> AsyncGenerator[CheckedSegment, None]:
-    """Check a stream's segments against their ledgers, oldest first, and yield a result for each. An unresponsive
-    bookie or metadata store is reported in the segment's result. Raises `StreamNotFoundError`."""
-    segments = (await store.load()).segments
+async def verify_stream(store: SegmentStore, history: History | None = None) -> AsyncGenerator[CheckedSegment, None]:
+    """Check a stream's segments against their ledgers, oldest first, and yield a result for each. With `history`, also
+    check the offloaded files. A store or bookie that does not respond is reported in the segment's result.
+
+    Raises `StreamNotFoundError`.
+    """
+    live = (await store.load()).segments
+    copies = {} if history is None else await history.offloads.load()
+    ledger_ids = {each.stored_ledger_id for each in live}
     before: SegmentMetadata | None = None
-    for segment in segments:
+    for segment in with_copies(live, copies):
         if before is not None and before.merged is not None and before.holds(segment):
             continue  # merged meanwhile, and checked as part of that
         checked = CheckedSegment(segment, findings=check_order(before, segment))
-        await _check_ledger(store, checked)
+        copy = copies.get(segment.number)
+        if history is not None and copy is not None and copy.segment == segment:
+            await _check_offloaded(history, copy, checked, has_ledger=segment.ledger_id in ledger_ids)
+        else:
+            await _check_ledger(store, checked)
         while checked.findings and (newer := await _compacted_since(store, checked.segment)):
             await _check_ledger(store, checked := CheckedSegment(newer, findings=check_order(before, segment)))
         yield checked
         before = checked.segment
+
+
+async def _check_offloaded(history: History, copy: Offloaded, checked: CheckedSegment, *, has_ledger: bool) -> None:
+    """Read a segment's whole file, and compare it with the metadata and with the ledger, if that still exists."""
+    checked.file = copy.uri
+    checked.is_gone = not has_ledger
+    if has_ledger:
+        await _check_ledger(history.store, checked)
+    try:
+        await history.check_allowed(copy)
+        in_file = await file_contents(history.runtime, copy, keyed=await history.keyed())
+    except ArchiveError as error:
+        if await history.offloads.get(copy.segment.number) is not None:  # otherwise it has just expired
+            checked.find(" ".join(str(error).split()))
+        return
+    if checked.is_gone:
+        checked.records = in_file.records
+        checked.bytes = in_file.bytes
+        _compare_file(in_file, checked)
+    elif not checked.findings:
+        try:
+            in_ledger = await ledger_contents(history.store, copy)
+        except BKError as error:
+            checked.find(f"its ledger {copy.segment.ledger_id} cannot be read: {error}")
+            return
+        if in_ledger is not None and not in_ledger.equals(in_file):
+            checked.find(f"{differs_from_ledger(copy)}; run `bookkeeper spark offload` with --repair")
+
+
+def _compare_file(found: Contents, checked: CheckedSegment) -> None:
+    """Compare a file's records with the segment's metadata, which the file of another cluster rarely matches."""
+    segment = checked.segment
+    if segment.truncation is Truncation.ACTIVE and found.records != segment.records:
+        checked.find(f"its file {checked.file} has {found.records} records, its metadata says {segment.records}")
+    if found.first_txid is None or found.last_txid is None:
+        return
+    if found.first_txid < segment.first_txid or found.last_txid > segment.last_txid:
+        checked.find(
+            f"its file {checked.file} has the transaction ids {found.first_txid} to {found.last_txid}, its metadata "
+            f"says {segment.first_txid} to {segment.last_txid}: the records may be another cluster's"
+        )
 
 
 async def _compacted_since(store: SegmentStore, old: SegmentMetadata) -> SegmentMetadata | None:
@@ -112,7 +170,7 @@ async def _check_ledger(store: SegmentStore, checked: CheckedSegment) -> None:
             await (_check_records if segment.survivors is None else _check_survivors)(ledger, checked)
     except (NoSuchLedgerError, NoSuchLedgerOnMetadataError):
         checked.is_gone = True
-        if segment.truncation is not Truncation.TRUNCATED:
+        if segment.truncation is not Truncation.TRUNCATED and checked.file is None:
             checked.find(f"its ledger {segment.stored_ledger_id} does not exist")
     except BKError as error:
         checked.find(f"its ledger {segment.stored_ledger_id} cannot be read: {error}")

@@ -6,7 +6,6 @@ is always kept, because it determines the next segment's number and first sequen
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
@@ -32,6 +31,22 @@ class RetentionMode(StrEnum):
     """Segments beyond `max_age` or `max_bytes`."""
 
 
+class OffloadedFiles(StrEnum):
+    """What becomes of a stream's offloaded files."""
+
+    KEEP = "keep"
+    """Offloaded records never expire, and their files outlive a truncation and the stream's deletion."""
+    DELETE = "delete"
+    """Retention covers the offloaded records, and their files are deleted once they expire or are truncated."""
+
+
+def checked_choice(choice: OffloadedFiles | str | None) -> OffloadedFiles | None:
+    """Convert an argument `offloaded_files`. Raises `ConfigurationError`."""
+    if choice not in (None, *OffloadedFiles):
+        raise ConfigurationError(f"offloaded_files={choice!r} is invalid: expected 'keep' or 'delete'")
+    return None if choice is None else OffloadedFiles(choice)
+
+
 _NO_MODE = cast(RetentionMode, RetentionMode.NONE.value)
 """Equals `NONE`, but shows that the caller named no mode."""
 
@@ -41,7 +56,7 @@ class RetentionPolicy:
     """Which segments `purge` deletes. Raises `ConfigurationError` for invalid values."""
 
     mode: RetentionMode = _NO_MODE
-    """Whether segments expire automatically, only after truncation, or by default never, whatever the limits."""
+    """Whether segments expire automatically, only after truncation, or never. Required with a limit."""
     max_age: float | None = None
     """Seconds after its completion at which a segment expires; None disables the limit."""
     max_bytes: int | None = None
@@ -64,17 +79,24 @@ class RetentionPolicy:
             raise ConfigurationError(f"max_age {self.max_age} is invalid: expected 0 or more seconds")
         if self.max_bytes is not None and self.max_bytes < 0:
             raise ConfigurationError(f"max_bytes {self.max_bytes} is invalid: expected 0 or more")
-        if self.mode is RetentionMode.AUTO and self.max_age is None and self.max_bytes is None:
+        if self.mode is RetentionMode.AUTO and not self.has_limit:
             raise ConfigurationError("automatic retention needs max_age or max_bytes")
         if self.keep_bytes is not None and (self.max_bytes is None or not 0 <= self.keep_bytes <= self.max_bytes):
             raise ConfigurationError(f"keep_bytes {self.keep_bytes} is invalid: expected 0 to max_bytes")
         if self.min_segments < 0:
             raise ConfigurationError(f"min_segments {self.min_segments} is invalid: expected 0 or more")
         if self.mode is _NO_MODE:
+            if self.has_limit:
+                raise ConfigurationError(
+                    "a retention limit needs a mode: pass mode=RetentionMode.AUTO to delete the records beyond it, "
+                    "or mode=RetentionMode.NONE to keep them"
+                )
             object.__setattr__(self, "mode", RetentionMode.NONE)
-            if self.max_age is not None or self.max_bytes is not None:
-                message = "this RetentionPolicy deletes nothing: pass mode=RetentionMode.AUTO to apply its limits"
-                warnings.warn(message, stacklevel=3)
+
+    @property
+    def has_limit(self) -> bool:
+        """Whether the policy has a maximum age or size. It has no effect in the mode `NONE`."""
+        return self.max_age is not None or self.max_bytes is not None
 
     @property
     def age_limit(self) -> float | None:
@@ -132,7 +154,6 @@ def expired(
     completed = _completed(segments)
     oldest_kept = now_ms - (policy.max_age or 0) * 1000
     bytes_left = list(accumulate((sizes or {}).get(segment.ledger_id, 0) for segment in reversed(completed)))[::-1]
-    by_rule = policy.max_age is not None or policy.max_bytes is not None
     gone = []
     # A merged segment expires only when its newest member would.
     numbers_left = accumulate(each.last_number - each.number + 1 for each in reversed(completed[1:]))
@@ -142,7 +163,7 @@ def expired(
         too_much = policy.max_bytes is not None and (rest if segment.merged else size) > policy.max_bytes
         too_much = too_much if policy.keep_bytes is None else rest >= policy.keep_bytes
         protected = unread is not None and policy.protect_subscriptions and segment.last_number >= unread.segment
-        if protected or (by_rule and not aged and not too_much):
+        if protected or (policy.has_limit and not aged and not too_much):
             break
         gone.append(segment)
     if policy.mode is RetentionMode.AUTO and not policy.min_segments and len(gone) == len(completed) - 1:

@@ -5,34 +5,40 @@
          "sequence_id": 0, "sums": "<checksums of the rows>", "uri": "s3://archive/clicks/000000000000000001-7.parquet",
          "v": 1}
 
-Each segment has one immutable index record, written after its file was verified. The record outlives the segment, so it
-holds all that a reader needs. `<life>` changes when a stream is recreated, so the new stream's index is empty. After an
-overwrite, the stream's truncation point hides the earlier files. Java ignores names that start with a dot.
+Each segment has one index record, written after its file was verified, and replaced only by a repair. The record
+outlives the segment, so it holds all that a reader needs. `<life>` changes when a stream is recreated, so the new
+stream's index is empty. A truncation or an overwrite *hides* the earlier copies, whose records stay until their files
+are deleted. Java ignores names that start with a dot.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from bisect import bisect_left
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import NamedTuple
 
 from ...errors import (
     NoSuchRecord,
+    RecordChanged,
     RecordExists,
     StreamConflictError,
     StreamMetadataError,
     StreamNotFoundError,
     Unsupported,
 )
-from ...metadata.tree import Check, Create, Delete, RecordTree
+from ...metadata.transactions import MAX_ATTEMPTS
+from ...metadata.tree import Check, Create, Delete, Operation, RecordTree
 from ...record_format import RecordFormat, Style
 from ..formats.segment import SegmentMetadata, Truncation, decode_segment, encode_segment
 from ..names import windows
-from ..names.paths import LogPaths
+from ..names.naming import is_reserved
+from ..names.paths import OFFLOAD_INDEX, LogPaths
 from ..names.windows import MARGIN, Focus, Window, omits_newer
 from .choice import marks
-from .mark import read_mark
+from .mark import Mark, load_mark, read_mark
 
 DELETED_AT_ONCE = 100
 
@@ -56,6 +62,10 @@ class Offloaded:
     file_bytes: int
     sums: str
     """Checksums of the rows, as the file's footer has them."""
+
+
+class SegmentTruncatedError(StreamConflictError):
+    """A segment was truncated while it was being offloaded, so its file is not listed."""
 
 
 class OffloadIndex:
@@ -82,11 +92,16 @@ class OffloadIndex:
 
         Raises `StreamNotFoundError`, `StreamMetadataError`.
         """
-        numbers = await self._numbers()
+        numbers = await self.numbers()
         return await self._read(numbers if within is None else [each for each in numbers if each in within])
 
-    async def _numbers(self) -> Sequence[int]:
-        """List the segment numbers in the index, in ascending order."""
+    @property
+    def was_listed(self) -> bool:
+        """Whether the last listing found any record."""
+        return bool(self._listed[1])
+
+    async def numbers(self) -> Sequence[int]:
+        """List the segment numbers in the index in ascending order, including those of hidden copies."""
         directory = self._paths.offload(await self.life())
         if directory != self._directory:
             self._directory, self._known = directory, {}
@@ -100,14 +115,50 @@ class OffloadIndex:
 
     async def _span(self, numbers: Sequence[int]) -> range:
         """Return the numbers of the retained copies if they are many and consecutive, else an empty range."""
-        if len(numbers) <= windows.SHORT or numbers[-1] - numbers[0] >= len(numbers):
+        if len(numbers) <= windows.SHORT:
             return range(0)
-        mark = await read_mark(self._tree, self._paths)
-        first = numbers[0] if mark is None else max(numbers[0], mark.superseded, mark.discarded.segment)
-        return range(first, numbers[-1] + 1)
+        kept = _not_hidden(numbers, await read_mark(self._tree, self._paths))
+        if not kept or kept[-1] - kept[0] >= len(kept):
+            return range(0)
+        return range(kept[0], kept[-1] + 1)
+
+    async def oldest(self, count: int | None) -> tuple[list[Offloaded], bool]:
+        """Return at least the oldest `count` retained copies, or with None all, and whether there are no others."""
+        if not (numbers := await self.numbers()):
+            return [], True
+        kept = _not_hidden(numbers, await read_mark(self._tree, self._paths))
+        wanted = kept if count is None else kept[: count + 1]  # the first may be truncated whole
+        return [*(await self._read(wanted)).values()], len(wanted) == len(kept)
+
+    async def may_have_gaps(self) -> bool:
+        """Return whether a segment after the oldest retained copy may have neither a ledger nor a copy."""
+        if not (numbers := await self.numbers()) or (mark := await read_mark(self._tree, self._paths)) is None:
+            return False
+        released = [each for each in _not_hidden(numbers, mark) if each < mark.before.segment]
+        return bool(released) and len(released) < mark.before.segment - released[0]
+
+    async def hidden(self, life: int) -> AsyncGenerator[Offloaded, None]:
+        """Yield the listed copies that no reader can get any more, newest first. `life` is the stream's unique id."""
+        numbers = await self.numbers()
+        mark = await read_mark(self._tree, self._paths) if numbers else None
+        if mark is None or mark.path != self._paths.truncation(life):
+            return
+        candidates = [each for each in numbers if each <= max(mark.superseded, mark.discarded.segment)]
+        for number in reversed(candidates):
+            copy = await self.record(life, number)
+            if copy is not None and not _retained([copy], mark):
+                yield copy
+
+    async def record(self, life: int, number: int) -> Offloaded | None:
+        """Return a segment's index record as it is stored, even if the copy is hidden."""
+        node = await self._tree.get(path := self._path(life, number), fresh=True)
+        return None if node is None else decode_offloaded(node.data, path)
+
+    def _path(self, life: int, number: int) -> str:
+        return f"{self._paths.offload(life)}/{number:018d}"
 
     async def _read(self, numbers: Sequence[int]) -> Mapping[int, Offloaded]:
-        """Return the retained copies among these, which `_numbers` has listed."""
+        """Return the retained copies among these, which `numbers` has listed."""
         known = self._known
         paths = {number: f"{self._directory}/{number:018d}" for number in numbers if number not in known}
         for (number, path), node in zip(paths.items(), await self._tree.get_many([*paths.values()]), strict=True):
@@ -117,7 +168,7 @@ class OffloadIndex:
 
     async def _newest(self, count: int) -> tuple[list[Offloaded], int]:
         """Return at least the newest `count` retained copies, and the number of all."""
-        numbers = await self._numbers()
+        numbers = await self.numbers()
         span = await self._span(numbers)
         oldest = await self._read(span[:1])  # it may be truncated whole
         copies = [*(await self._read(span[max(len(span) - count, 0) :] if span else numbers)).values()]
@@ -126,7 +177,7 @@ class OffloadIndex:
     async def _around(self, live: Sequence[SegmentMetadata], focus: Focus) -> Sequence[SegmentMetadata]:
         """Join the start of a stream's segment list with its copies. If these are many, return only a window around
         `focus`. The result is `live` itself if there is no copy, and otherwise a `Window` unless it has all copies."""
-        numbers = await self._numbers() if focus.relist else self._listed[1]
+        numbers = await self.numbers() if focus.relist else self._listed[1]
         span = await self._span(numbers)
         if live[0].number - 1 in span and (window := await self._window(live, span, focus)) is not None:
             return window
@@ -161,55 +212,119 @@ class OffloadIndex:
     async def get(self, number: int) -> Offloaded | None:
         """Return the location and summary of a segment's offloaded file, or None if it has none or is truncated
         away."""
-        path = f"{self._paths.offload(await self.life())}/{number:018d}"
+        path = self._path(await self.life(), number)
         node = await self._tree.get(path)
         return None if node is None else (await self._retained([decode_offloaded(node.data, path)])).get(number)
 
     async def _retained(self, found: list[Offloaded]) -> Mapping[int, Offloaded]:
-        mark = await read_mark(self._tree, self._paths) if found else None
-        if mark is not None:
-            cut = {old.number: new for old, new in marks([copy.segment for copy in found], mark.discarded)}
-            found = [
-                replace(copy, segment=cut[copy.segment.number]) if copy.segment.number in cut else copy
-                for copy in found
-                if copy.segment.number >= mark.superseded
-            ]
-        return {copy.segment.number: copy for copy in found if copy.segment.truncation is not Truncation.TRUNCATED}
+        return _retained(found, await read_mark(self._tree, self._paths) if found else None)
+
+    async def exists(self, life: int) -> bool:
+        """Return whether an offload of this stream has ever begun."""
+        return await self._tree.get(self._paths.offload(life), fresh=True) is not None
+
+    async def begin(self, life: int) -> None:
+        """Record that the files in the stream's directory may be its own from now on."""
+        await self._tree.make(self._paths.offload(life))
 
     async def add(self, copy: Offloaded, life: int | None = None) -> None:
         """Record the file that a segment was offloaded to. Idempotent.
 
-        `life` is the stream's unique id when the offload began. Raises `StreamConflictError` if the stream has since
-        been recreated or the segment already has a different file, and `StreamNotFoundError`.
+        A job passes `life`, the stream's unique id when the offload began. It gets `StreamConflictError` if the stream
+        has since been recreated, and `SegmentTruncatedError` if the segment is truncated. A restore passes none.
+
+        Also raises `StreamConflictError` if the segment already has a different file, and `StreamNotFoundError`.
         """
         current = await self.life()
         if life is not None and life != current:
             raise StreamConflictError(f"stream {self._paths.name} was deleted and recreated during the offload")
         if await self._tree.get(self._paths.compaction) is not None:
             raise compacted_error(self._paths.name)
-        directory = self._paths.offload(current)
-        path, data = f"{directory}/{copy.segment.number:018d}", encode_offloaded(copy)
-        await self._tree.make(directory)
-        try:
-            await self._tree.commit((Check(self._paths.root), Create(path, data)))
-        except RecordExists:
-            node = await self._tree.get(path, fresh=True)
-            if node is None or node.data != data:
-                raise StreamConflictError(f"{path} names another copy of the segment already") from None
+        path = self._path(current, copy.segment.number)
+        data = encode_offloaded(copy)
+        await self.begin(current)
+        for _ in range(MAX_ATTEMPTS):
+            guard = Check(self._paths.root) if life is None else await self._against_retention(copy.segment, life)
+            if (node := await self._tree.get(path, fresh=True)) is not None:
+                if node.data != data:
+                    raise StreamConflictError(f"{path} names another copy of the segment already")
+                return
+            if guard is None:
+                raise SegmentTruncatedError(f"stream {self._paths.name} was truncated during the offload; run it again")
+            with suppress(RecordChanged, RecordExists):
+                await self._tree.commit((guard, Create(path, data)))
+                return
+        raise StreamConflictError(f"stream {self._paths.name} has too many concurrent truncations; try again")
+
+    async def _against_retention(self, segment: SegmentMetadata, life: int) -> Operation | None:
+        """Return the operation that orders a new copy with retention, or None if the segment is truncated already.
+
+        It rewrites the truncation mark. Retention that has not seen the copy then fails to commit, and reads the index
+        again. Otherwise it could delete the ledgers after the copy, and leave a gap.
+        """
+        mark = await load_mark(self._tree, self._paths)
+        if mark.path != self._paths.truncation(life):
+            raise StreamConflictError(f"stream {self._paths.name} was deleted and recreated during the offload")
+        return None if mark.before.segment > segment.number else mark.write()
+
+    async def replace(self, copy: Offloaded, life: int) -> None:
+        """Let a segment's record name the file that a repair has written."""
+        await self._tree.write(self._path(life, copy.segment.number), encode_offloaded(copy))
+
+    async def remove(self, life: int, number: int) -> None:
+        """Delete the record of a hidden copy whose file is gone. Idempotent."""
+        with suppress(NoSuchRecord):
+            await self._tree.delete(self._path(life, number))
 
     async def clear(self, life: int | None = None) -> None:
         """Delete the index of offloaded segments, but not their files. `life` is the stream's unique id."""
         directory = self._paths.offload(await self.life() if life is None else life)
-        listing = await self._tree.children(directory, fresh=True)
-        if listing is None:
-            return
-        paths = [f"{directory}/{name}" for name in listing.names]
-        try:
-            for start in range(0, len(paths), DELETED_AT_ONCE):
-                await self._tree.commit([Delete(path) for path in paths[start : start + DELETED_AT_ONCE]])
-            await self._tree.delete(directory)
-        except NoSuchRecord:
-            return  # another client deletes the stream
+        for _ in range(MAX_ATTEMPTS):
+            if (listing := await self._tree.children(directory, fresh=True)) is None:
+                return
+            paths = [f"{directory}/{name}" for name in listing.names]
+            with suppress(NoSuchRecord):  # another client deletes the stream, or some of its files
+                for start in range(0, len(paths), DELETED_AT_ONCE):
+                    await self._tree.commit([Delete(path) for path in paths[start : start + DELETED_AT_ONCE]])
+                await self._tree.delete(directory)
+                return
+
+
+def _not_hidden(numbers: Sequence[int], mark: Mark | None) -> Sequence[int]:
+    """Return the numbers of the copies that a truncation mark retains. The first may be truncated whole."""
+    if mark is None:
+        return numbers
+    return numbers[bisect_left(numbers, max(mark.superseded, mark.discarded.segment)) :]
+
+
+def _retained(found: list[Offloaded], mark: Mark | None) -> Mapping[int, Offloaded]:
+    if mark is not None:
+        cut = {old.number: new for old, new in marks([copy.segment for copy in found], mark.discarded)}
+        found = [
+            replace(copy, segment=cut[copy.segment.number]) if copy.segment.number in cut else copy
+            for copy in found
+            if copy.segment.number >= mark.superseded
+        ]
+    return {copy.segment.number: copy for copy in found if copy.segment.truncation is not Truncation.TRUNCATED}
+
+
+async def _indexes(tree: RecordTree, namespace: str) -> list[str]:
+    listing = await tree.children(f"{namespace}/{OFFLOAD_INDEX.directory}", fresh=True)
+    return [name for name in (listing.names if listing else ()) if not is_reserved(name)]
+
+
+async def offloaded_streams(tree: RecordTree, namespace: str) -> set[str]:
+    """Return the names of the streams that may have offloaded files. Some may no longer exist."""
+    return set(map(OFFLOAD_INDEX.stream_of, await _indexes(tree, namespace)))
+
+
+async def listed_addresses(tree: RecordTree, namespace: str) -> AsyncGenerator[str, None]:
+    """Yield the address in each readable index record of a namespace."""
+    for name in await _indexes(tree, namespace):
+        listing = await tree.children(directory := f"{namespace}/{OFFLOAD_INDEX.directory}/{name}")
+        for node in await tree.get_many([f"{directory}/{each}" for each in (listing.names if listing else ())]):
+            if node is not None and (stored := _FORMAT.decode_or_none(node.data)) is not None:
+                yield stored.uri
 
 
 def with_copies(live: Sequence[SegmentMetadata], copies: Mapping[int, Offloaded]) -> Sequence[SegmentMetadata]:

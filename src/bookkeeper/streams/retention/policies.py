@@ -3,6 +3,7 @@
     {"codec": "kv1", "integrity": {"digest": "crc32"},
      "compaction": {"delete_retention": 86400, "grace": 86400, "max_lag": null, "min_dirty_ratio": 0.5, "min_lag": 0},
      "merging": {"grace": 86400, "min_segments": 64, "segment_bytes": 134217728},
+     "offloaded_files": "keep",
      "placement": {"groups": ["ssd"], "secondary_groups": [], "strict": true},
      "replication": {"ack_quorum": 2, "ensemble": 3, "write_quorum": 3},
      "retention": {"max_age": 86400, "max_bytes": null, "min_segments": 1, "mode": "auto",
@@ -27,7 +28,7 @@ from ..formats.keyed import Codec
 from ..policies.compaction import CompactionPolicy, MergingPolicy
 from ..policies.writing import Visibility, WritePolicy
 from ..segments.ledgers import Replication
-from .choice import MIN_KEPT, RetentionMode, RetentionPolicy
+from .choice import MIN_KEPT, OffloadedFiles, RetentionMode, RetentionPolicy
 
 P = TypeVar("P", CompactionPolicy, MergingPolicy)
 
@@ -55,7 +56,21 @@ CODEC = "codec"
 PLACEMENT = "placement"
 COMPACTION = "compaction"
 MERGING = "merging"
-GROUPS = (RETENTION, REPLICATION, INTEGRITY, SEGMENT, WRITE, CODEC, PLACEMENT, COMPACTION, MERGING)
+OFFLOADED_FILES = "offloaded_files"
+
+FIELD_GROUPS = {
+    "retention": (RETENTION,),
+    "replication": (REPLICATION, INTEGRITY),
+    "write": (SEGMENT, WRITE),
+    "codec": (CODEC,),
+    "placement": (PLACEMENT,),
+    "compaction": (COMPACTION,),
+    "merging": (MERGING,),
+    "offloaded_files": (OFFLOADED_FILES,),
+}
+"""The stored keys of each field of `StreamPolicy`."""
+
+GROUPS = tuple(key for keys in FIELD_GROUPS.values() for key in keys)
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +91,9 @@ class StreamPolicy:
     """Keeps only the last record of each key. Only for a keyed stream, not for a namespace. Default: off."""
     merging: MergingPolicy | None = None
     """Merges small segments, once `Namespace.enable_merging` allows it. Default: only if the stream is compacted."""
+    offloaded_files: OffloadedFiles | None = None
+    """Whether retention, truncation and deletion remove offloaded files. Default: the files are kept, and a stream that
+    has any cannot be deleted."""
 
     def for_writer(self, explicit: WritePolicy | None) -> WritePolicy:
         """Return the `WritePolicy` for a new writer. Its `roll_age` is capped at the age limits of retention and
@@ -137,6 +155,8 @@ def encode_policy(policy: StreamPolicy, known: Mapping[str, Any]) -> dict[str, A
         }
     if policy.codec is not None:
         groups[CODEC] = policy.codec.value
+    if policy.offloaded_files is not None:
+        groups[OFFLOADED_FILES] = policy.offloaded_files.value
     if policy.placement is not None:
         groups[PLACEMENT] = {
             "groups": list(policy.placement.primary),
@@ -161,6 +181,7 @@ def decode_policy(settings: Mapping[str, Any], where: str) -> StreamPolicy:
             _placement(settings.get(PLACEMENT)),
             _with_defaults(CompactionPolicy, settings.get(COMPACTION)),
             _with_defaults(MergingPolicy, settings.get(MERGING)),
+            _offloaded_files(settings.get(OFFLOADED_FILES)),
         )
     except (ConfigurationError, IncorrectParameterError, KeyError, ValueError, TypeError, AttributeError) as error:
         raise StreamMetadataError(f"invalid policy of {where}: {error}") from None
@@ -168,6 +189,10 @@ def decode_policy(settings: Mapping[str, Any], where: str) -> StreamPolicy:
 
 def _codec(name: str | None) -> Codec | None:
     return None if name is None else Codec(name)
+
+
+def _offloaded_files(name: str | None) -> OffloadedFiles | None:
+    return None if name is None else OffloadedFiles(name)
 
 
 def _with_defaults(kind: type[P], group: Mapping[str, Any] | None) -> P | None:

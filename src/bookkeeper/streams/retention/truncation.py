@@ -18,6 +18,7 @@ import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import chain, takewhile
 from typing import NamedTuple, Protocol
 
@@ -35,8 +36,9 @@ from ..names.windows import ALL, Focus, omits_newer
 from ..segments.ledgers import LedgerCheck, stores
 from ..segments.tags import issued, tagged_in
 from .ages import with_safe_times, with_sighting
-from .choice import RetentionMode, RetentionPolicy, attainable, cut, deletable, expired
+from .choice import OffloadedFiles, RetentionMode, RetentionPolicy, attainable, cut, deletable, expired
 from .mark import NOWHERE, Mark, load_mark
+from .offloaded import Offloaded, with_copies
 from .paging import create_page, marked
 
 log = logging.getLogger(__name__)
@@ -61,6 +63,15 @@ class Ledgers(Protocol):
 
     async def size(self, ledger_id: int) -> int:
         """Return the length of a closed ledger in bytes; 0 if it was deleted."""
+
+
+class Files(Protocol):
+    """The stream's offloaded files. `offloaded_files.StreamFiles` implements and describes it."""
+
+    async def choice(self) -> OffloadedFiles | None: ...
+    async def oldest(self, stays: Callable[[SegmentMetadata], bool] | None) -> list[Offloaded]: ...
+    async def releasable(self, expired: Sequence[SegmentMetadata]) -> list[SegmentMetadata]: ...
+    async def prepare_release(self, segments: Sequence[SegmentMetadata]) -> None: ...
 
 
 class CutReceipts(NamedTuple):
@@ -92,6 +103,7 @@ class Truncation:
         life: int | None = None,
         preserve: Preserve | None = None,
         receipts: CutReceipts | None = None,
+        files: Files | None = None,
     ) -> None:
         """Prepare to truncate a stream. `life` is the stream's unique id; if None, it is looked up on first use."""
         self._tree = tree
@@ -99,6 +111,7 @@ class Truncation:
         self._ledgers = ledgers
         self._preserve = preserve
         self._receipts = receipts
+        self._files = files
         self._list = SegmentList(tree, paths, CODEC)
         self._mark_path = None if life is None else paths.truncation(life)
 
@@ -143,18 +156,27 @@ class Truncation:
             await self._receipts.discard(old[0])
 
     async def truncate(
-        self, before: DLSN, *, discard: bool = True, offset: int | None = None, frees: bool = False
+        self,
+        before: DLSN,
+        *,
+        discard: bool = True,
+        offset: int | None = None,
+        frees: bool = False,
+        only_if: Callable[[], Awaitable[bool]] | None = None,
     ) -> DLSN:
-        """Hide the records before a position, and return where the stream now starts.
+        """Hide the records before a position, and return where the stream's ledgers now start.
 
         The result is earlier than requested if the position is in an open segment, and later if the stream was already
         truncated further. `discard` truncates offloaded copies too. Call `delete_truncated` to free the space.
 
         - `offset`: the sequence id at `before`, if known.
         - `frees`: the caller deletes the truncated segments next, so that one receipt can cover both steps.
+        - `only_if`: a condition that is checked again whenever another client has written the truncation mark.
         """
 
         async def change(mark: Mark) -> Mark:
+            if only_if is not None and not await only_if():
+                return mark
             near = await self._list.refresh(focus=Focus(before.segment))
             reached = attainable(near, before)
             return mark.advanced(reached, discard=discard, offset=offset if reached == before else None)
@@ -163,6 +185,10 @@ class Truncation:
         start = await self.finish()
         await self._store_receipt(mark, min(before, mark.before).segment - 1 if frees else 0)
         return start
+
+    async def ensure_receipt(self) -> None:
+        """Store the receipt of a truncation whose client has died."""
+        await self._store_receipt(await self._mark(), 0)
 
     async def release(self, segments: Sequence[SegmentMetadata]) -> list[SegmentMetadata]:
         """Delete the given segments from the start of the stream, keeping their offloaded copies readable. Return the
@@ -266,7 +292,7 @@ class Truncation:
 
     async def free(self) -> list[SegmentMetadata]:
         """Like `delete_truncated`, but also delete the newest completed segment's ledger if that is fully truncated."""
-        await self._store_receipt(await self._mark(), 0)  # of a truncation whose client has died
+        await self.ensure_receipt()
         deleted = await self.delete_truncated()
         if (left := await self._list.refresh(focus=Focus(0))) and left[0].truncation is TRUNCATED:
             await self.delete_ledger_of(left[0])
@@ -342,6 +368,8 @@ class Truncation:
         latest_ms: Callable[[], int] | None = None,
         in_force: Callable[[], Awaitable[bool]] | None = None,
         decided: Callable[[Sequence[SegmentMetadata]], Awaitable[Sequence[SegmentMetadata]]] | None = None,
+        *,
+        covers_files: bool = False,
     ) -> Retained:
         """Truncate and delete the segments that have expired under a retention policy.
 
@@ -349,23 +377,18 @@ class Truncation:
         - `latest_ms`: returns an upper bound of the current time. If None, stored completion times are trusted.
         - `in_force`: called before deleting, to confirm that the policy still applies. If not, the segments are kept.
         - `decided`: cuts the expired segments before the first with an undecided transaction.
+        - `covers_files`: offloaded copies expire too. Otherwise they stay, and so do later ledgers without a copy.
         """
         mark = await self._mark()
         if policy.mode is RetentionMode.NONE:
             return Retained(mark.before)
-        unread = await self._protected(policy)
-        segments = await self._decisive(policy, now_ms, unread, mark.before)
-        if policy.max_age is not None and latest_ms is not None:
-            segments = await self._dated(segments, policy.max_age, latest_ms())
-        gone = expired(segments, policy, now_ms, unread, await self._sizes(segments, policy))
-        if decided is not None:
-            gone = [*await decided(gone)]
+        gone, copied = await self._expired(policy, now_ms, mark.before, latest_ms, covers_files=covers_files)
+        if decided is not None:  # only decided segments are offloaded, and a copy may have no ledger to read
+            gone = [*gone[:copied], *await decided(gone[copied:])]
         if gone and in_force is not None and not await in_force():
             gone = []
         before = cut(policy, gone)
-        if before is not None and (live := [each for each in gone if each.truncation is not TRUNCATED]):
-            self._log_expiry(live, policy, now_ms)  # first, so that no crash leaves a deletion unexplained
-        begins = await (self.finish() if before is None else self.truncate(before, discard=False, frees=True))
+        begins = await (self.finish() if before is None else self._expire(gone, policy, now_ms, covers_files))
         deleted = await self.delete_truncated(gone)
         if before is not None and gone[-1].number not in {segment.number for segment in deleted}:
             await self.delete_ledger_of(gone[-1])
@@ -375,13 +398,65 @@ class Truncation:
             )
         return Retained(begins, deleted)
 
+    async def _expire(
+        self, gone: Sequence[SegmentMetadata], policy: RetentionPolicy, now_ms: int, covers_files: bool
+    ) -> DLSN:
+        """Truncate the stream after its expired segments, and return where its ledgers now start."""
+        files = None if covers_files else self._files
+
+        async def leaves_no_gap() -> bool:
+            return files is None or len(await files.releasable(gone)) == len(gone)
+
+        if files is not None:
+            await files.prepare_release(gone)
+        if live := [each for each in gone if each.truncation is not TRUNCATED]:
+            self._log_expiry(live, policy, now_ms)  # first, so that no crash leaves a deletion unexplained
+        return await self.truncate(gone[-1].following, discard=covers_files, frees=True, only_if=leaves_no_gap)
+
+    async def _expired(
+        self,
+        policy: RetentionPolicy,
+        now_ms: int,
+        before: DLSN,
+        latest_ms: Callable[[], int] | None,
+        *,
+        covers_files: bool,
+    ) -> tuple[list[SegmentMetadata], int]:
+        """Return the segments that may go, oldest first, and how many at their start are known to have a copy."""
+        files = self._files if policy.mode is RetentionMode.AUTO else None
+        unread = await self._protected(policy)
+        stays = partial(_stays, policy, now_ms, unread, before)
+        segments = await self._decisive(policy, stays)
+        sizes = await self._sizes(segments, policy)
+        copies: list[Offloaded] = []
+        if files is not None and covers_files:
+            copies = await files.oldest(None if _counts_all(policy) else stays)
+            segments = with_copies(segments, {each.segment.number: each for each in copies})
+            sizes |= {each.segment.ledger_id: each.bytes for each in copies}
+        if policy.max_age is not None and latest_ms is not None:
+            segments = await self._dated(segments, policy.max_age, latest_ms())
+        gone = expired(segments, policy, now_ms, unread, sizes)
+        if files is not None and not covers_files:
+            gone = await files.releasable(gone)
+        ledger_ids = {each.segment.ledger_id for each in copies}
+        copied = takewhile(lambda each: each.ledger_id in ledger_ids or each.truncation is TRUNCATED, gone)
+        return gone, len([*copied]) if copies else 0
+
     async def expiring(self, policy: RetentionPolicy, now_ms: int) -> list[SegmentMetadata]:
         """Return the retained segments that `apply` may delete now, by their stored times."""
         if policy.mode is not RetentionMode.AUTO:
             return []
-        segments = await self._decisive(policy, now_ms, unread := await self._protected(policy), NOWHERE)
-        gone = expired(segments, policy, now_ms, unread, await self._sizes(segments, policy))
+        covers_files = self._files is not None and await self._files.choice() is OffloadedFiles.DELETE
+        gone, _ = await self._expired(policy, now_ms, NOWHERE, None, covers_files=covers_files)
         return [each for each in gone if each.truncation is not TRUNCATED]
+
+    async def awaiting_offload(self, policy: RetentionPolicy, now_ms: int) -> list[SegmentMetadata]:
+        """Return the segments that have expired by their stored times, but stay until they have a file."""
+        assert self._files is not None
+        unread = await self._protected(policy)
+        segments = await self._decisive(policy, partial(_stays, policy, now_ms, unread, NOWHERE))
+        gone = expired(segments, policy, now_ms, unread, await self._sizes(segments, policy))
+        return gone[len(await self._files.releasable(gone)) :]
 
     async def _protected(self, policy: RetentionPolicy) -> DLSN | None:
         return await self.unread() if policy.protect_subscriptions else None
@@ -398,19 +473,12 @@ class Truncation:
         )
 
     async def _decisive(
-        self, policy: RetentionPolicy, now_ms: int, unread: DLSN | None, before: DLSN
+        self, policy: RetentionPolicy, stays: Callable[[SegmentMetadata], bool]
     ) -> Sequence[SegmentMetadata]:
         """Return the segments from which to choose the expired ones. Unless the policy counts all bytes or segments,
-        the oldest up to one that stays are enough, together with the newest."""
-
-        def stays(segment: SegmentMetadata) -> bool:
-            if policy.mode is RetentionMode.EXPLICIT and segment.truncation is not TRUNCATED:
-                return segment.number > before.segment
-            young = policy.max_age is not None and 0 <= now_ms - segment.completed_ms <= policy.max_age * 1000
-            return young or (unread is not None and segment.last_number >= unread.segment)
-
+        the oldest up to one that `stays` are enough, together with the newest."""
         ahead = 0
-        while policy.max_bytes is None and not policy.min_segments:
+        while not _counts_all(policy):
             oldest = await self._list.refresh(focus=Focus(0, ahead=ahead))
             if not omits_newer(oldest):
                 return oldest
@@ -442,6 +510,18 @@ class Truncation:
             return None
         nodes = await self._tree.get_many([f"{self._paths.subscribers}/{name}" for name in listing.names])
         return min((_position(node.data) for node in nodes if node is not None), default=None)
+
+
+def _counts_all(policy: RetentionPolicy) -> bool:
+    return policy.max_bytes is not None or policy.min_segments > 0
+
+
+def _stays(policy: RetentionPolicy, now_ms: int, unread: DLSN | None, before: DLSN, segment: SegmentMetadata) -> bool:
+    """Return whether a segment stays, whatever the other segments are, under a policy that does not count all."""
+    if policy.mode is RetentionMode.EXPLICIT and segment.truncation is not TRUNCATED:
+        return segment.number > before.segment
+    young = policy.max_age is not None and 0 <= now_ms - segment.completed_ms <= policy.max_age * 1000
+    return young or (unread is not None and segment.last_number >= unread.segment)
 
 
 def _position(data: bytes) -> DLSN:

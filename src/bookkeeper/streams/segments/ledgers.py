@@ -247,7 +247,7 @@ class StreamLedgers:
         """Delete a ledger if it exists. If the predicate `check` rejects its metadata, keep it and return False."""
         client = self._client
         if check is None:
-            await client.delete_ledger(ledger_id)
+            await client.delete_ledger(ledger_id, ignore_stream=True)
             return True
         self.check_open()
         return await client._metadata(remove_ledger(client.context.driver.ledgers, ledger_id, check), ledger_id)

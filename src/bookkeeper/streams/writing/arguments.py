@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from enum import Enum
 from operator import index
@@ -10,7 +10,7 @@ from typing import Final
 
 from ...client.arguments import Payload, check_integer, check_payloads, payload_bytes, wrong_type
 from ...errors import IncorrectParameterError, WrongTypeError
-from ..formats.keyed import Headers, KeyedRecord, encode_keyed
+from ..formats.keyed import EncodedRecord, Headers, KeyedRecord, encode_keyed, is_encoded
 from ..formats.record_set import LARGEST_SET, LENGTH_SIZE
 from ..formats.records import LARGEST_PAYLOAD
 from .packing import check_size
@@ -19,6 +19,9 @@ HeadersArgument = Mapping[str, bytes | None] | Iterable[tuple[str, bytes | None]
 
 RecordFields = tuple[bytes | None, bytes | None, Headers, int | None]
 """A record's value, key, headers and timestamp."""
+
+PayloadCheck = Callable[..., bytes]
+"""`checked_payload` or `checked_value`."""
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -55,17 +58,30 @@ def checked_payload(data: Payload, most: int = LARGEST_PAYLOAD) -> bytes:
     return data
 
 
+def checked_value(payload: Payload, most: int = LARGEST_PAYLOAD) -> bytes:
+    """Like `checked_payload`, for a keyed stream, whose readers must not take a value for another record."""
+    data = checked_payload(payload, most)
+    if type(payload) is not EncodedRecord and is_encoded(data):
+        raise IncorrectParameterError(
+            "readers of a keyed stream would take this value for an encoded key and value. To store it as a value, "
+            "pass key=None, or in a batch KeyedRecord(value).encode(); to store encoded records, pass encoded=True "
+            "to open_writer, or to a staged segment's append_batch"
+        )
+    return data
+
+
 def checked_record(
     value: Payload | None,
     key: Payload | Omitted | None,
     headers: HeadersArgument | Omitted | None,
     timestamp: datetime | int | Omitted | None,
     keyed: bool,
+    check: PayloadCheck,
 ) -> bytes:
     """Validate the arguments of an append and return the payload to store. If the stream stores keys and `key`,
     `headers` or `timestamp` is passed (even as None), the payload encodes all four fields. Otherwise it is `value`."""
     if key is OMITTED and headers is OMITTED and timestamp is OMITTED and value is not None:
-        return checked_payload(value)
+        return check(value)
     key = None if key is OMITTED else key
     headers = None if headers is OMITTED else headers
     timestamp = None if timestamp is OMITTED else timestamp
@@ -124,7 +140,11 @@ def _headers(headers: object) -> list[tuple[str, bytes | None]]:
 
 
 def checked_batch(
-    payloads: Iterable[Payload], txid: int | None, txids: Iterable[int] | None, as_sets: bool
+    payloads: Iterable[Payload],
+    txid: int | None,
+    txids: Iterable[int] | None,
+    as_sets: bool,
+    check: PayloadCheck = checked_payload,
 ) -> tuple[list[bytes], int | list[int] | None]:
     """Validate the arguments of `append_batch`, and return copies of the payloads and transaction ids."""
     if isinstance(payloads, bytes | bytearray | memoryview | str | KeyedRecord):
@@ -134,7 +154,10 @@ def checked_batch(
         )
     check_payloads(payloads)
     most = LARGEST_SET - LENGTH_SIZE if as_sets else LARGEST_PAYLOAD
-    copied = [data if type(data) is bytes and len(data) <= most else checked_payload(data, most) for data in payloads]
+    if check is checked_payload:  # saves a call for each record
+        copied = [data if type(data) is bytes and len(data) <= most else check(data, most) for data in payloads]
+    else:
+        copied = [check(data, most) for data in payloads]
     if txids is None:
         return copied, checked_txid(txid)
     if as_sets:

@@ -7,7 +7,7 @@ The `sender` does all I/O.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import partial
@@ -43,6 +43,7 @@ from .arguments import (
     OMITTED,
     HeadersArgument,
     Omitted,
+    PayloadCheck,
     checked_batch,
     checked_payload,
     checked_record,
@@ -69,6 +70,8 @@ class WriterCore:
     """Whether the stream is compacted, so that a record without a key would stay for ever."""
     settings: Mapping[str, Any] = field(default_factory=dict)
     """The stream's own stored settings when the writer was opened."""
+    check_payload: PayloadCheck = checked_payload
+    """Validates a payload that is stored unchanged."""
 
     @property
     def open_segment(self) -> SegmentWriter:
@@ -104,6 +107,12 @@ class WriterCore:
                 "After a change of the schema, open a new writer"
             )
         return data
+
+    def item_check(self) -> Callable[[Payload], bytes]:
+        """Return the function that validates and copies each item of `append_many`."""
+        if self.schema is None and not self.needs_keys:
+            return self.check_payload
+        return lambda payload: self.checked_row(self.check_payload(payload))
 
     def send_encoded(self, batch: EncodedBatch) -> None:
         """Append records that the caller encodes into entries. They are sent in this call unless something must be
@@ -234,12 +243,13 @@ class StreamWriter(HidesInternals, internal="core"):
         - `key`, `headers`, `timestamp`: for keyed streams. An integer timestamp is milliseconds since 1970. With any
           of them, even `key=None`, the value is encoded; with none, `payload` is stored unchanged.
 
-        Raises `WrongTypeError`, `TxidOrderError`, `RecordTooLargeError`, `EndOfStreamError`, or `SchemaError` for a
-        value that is not a row of a typed stream: nothing was appended.
+        Raises `WrongTypeError`, `TxidOrderError`, `RecordTooLargeError`, `EndOfStreamError`; `SchemaError` for a value
+        that is not a row of a typed stream; `IncorrectParameterError` for an unchanged value that readers of a keyed
+        stream would take for an encoded record. Then nothing was appended.
         After `NotOwnerError`, `TransmitError`, `StreamClosedError` or an error of the client the writer is unusable,
         and the record may or may not be in the stream.
         """
-        data = checked_record(payload, key, headers, timestamp, self.core.keyed)
+        data = checked_record(payload, key, headers, timestamp, self.core.keyed, self.core.check_payload)
         if self.core.schema is not None or self.core.needs_keys:
             self.core.checked_row(data)
         return (await self._write(Batch([data], checked_txid(txid)))).first
@@ -259,7 +269,7 @@ class StreamWriter(HidesInternals, internal="core"):
 
         Raises the same errors as `append`. Not atomic: after a failure, the first records may be in the stream.
         """
-        copied, wanted = checked_batch(payloads, txid, txids, as_sets)
+        copied, wanted = checked_batch(payloads, txid, txids, as_sets, self.core.check_payload)
         if self.core.schema is not None or self.core.needs_keys:
             copied = list(map(self.core.checked_row, copied))
         return await self._write(Batch(copied, wanted, as_sets=as_sets)) if copied else Positions(())
@@ -281,7 +291,7 @@ class StreamWriter(HidesInternals, internal="core"):
         raises appends nothing.
         """
         self.core.check()
-        data = checked_record(payload, key, headers, timestamp, self.core.keyed)
+        data = checked_record(payload, key, headers, timestamp, self.core.keyed, self.core.check_payload)
         if self.core.schema is not None or self.core.needs_keys:
             self.core.checked_row(data)
         return self._queue.add_record(data, None if txid is None else checked_txid(txid))
@@ -297,7 +307,7 @@ class StreamWriter(HidesInternals, internal="core"):
     ) -> asyncio.Future[DLSN]:
         """Like `append_nowait`, but wait for capacity instead of raising `BackpressureError`."""
         self.core.check()
-        data = checked_record(payload, key, headers, timestamp, self.core.keyed)
+        data = checked_record(payload, key, headers, timestamp, self.core.keyed, self.core.check_payload)
         if self.core.schema is not None or self.core.needs_keys:
             self.core.checked_row(data)
         if self._queue.has_capacity(len(data) or 1):
@@ -325,9 +335,7 @@ class StreamWriter(HidesInternals, internal="core"):
                 if not count % BATCH_RECORDS:
                     await asyncio.sleep(0)
         else:
-            checked = (
-                checked_payload if self.core.schema is None and not self.core.needs_keys else self.core.checked_row
-            )
+            checked = self.core.item_check()
             for chunk in chunks(payloads, checked, BATCH_RECORDS, min(BATCH_BYTES, self.core.policy.pending_bytes)):
                 self.core.check()
                 await self._queue.add_batch(batch := Batch(chunk))

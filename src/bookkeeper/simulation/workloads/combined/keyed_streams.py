@@ -287,7 +287,7 @@ class KeyedPrograms:
         if log.stream.doomed or action < 0.3:
             await self._delete(namespace, log)
             if not self.has_topic and rng.random() < 0.6:
-                await namespace.rename(NAMES[name == NAMES[0]], name, lock_timeout=LOCK_SECONDS)
+                await namespace.rename(NAMES[name == NAMES[0]], name, lock_timeout=LOCK_SECONDS, reuse_name=True)
             else:
                 await self._create(namespace, name, rng.random() < 0.7)
             self._sim.world.feature("reuse a name")
@@ -328,7 +328,8 @@ class KeyedPrograms:
             await Topics(namespace).configure(TOPIC, lambda _: _topic_configs(policy, expires))
         else:
             retention = RetentionPolicy(RetentionMode.AUTO, MAX_AGE) if expires else None
-            await namespace.set_policy(StreamPolicy(retention, codec=Codec.KV1, compaction=policy), log.stream.name)
+            wanted = StreamPolicy(retention, codec=Codec.KV1, compaction=policy)
+            await namespace.set_policy(wanted, log.stream.name, replace=True)
 
     async def _delete(self, namespace: Namespace, log: KeyedLog) -> None:
         log.stream.doomed = True

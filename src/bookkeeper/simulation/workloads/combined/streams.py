@@ -13,8 +13,6 @@ from .... import (
     MergingPolicy,
     Position,
     Replication,
-    RetentionMode,
-    RetentionPolicy,
     StreamPolicy,
     Visibility,
     WritePolicy,
@@ -238,14 +236,15 @@ class StreamPrograms:
             await namespace.delete(name, lock_timeout=LOCK_SECONDS)
             expect_gone(namespace, stream)
             with suppress(StreamExistsError):
+                rename = partial(namespace.rename, lock_timeout=LOCK_SECONDS, reuse_name=True)
                 renames = other in streams and rng.random() < 0.7
-                await (namespace.rename(other, name, lock_timeout=LOCK_SECONDS) if renames else namespace.create(name))
+                await (rename(other, name) if renames else namespace.create(name))
             self._feature("reuse a name")
 
     def _set_retention(self, namespace: Namespace, stream: Stream, rng: random.Random) -> Awaitable[None]:
         max_age = rng.choice(MAX_AGES)
         stream.max_age = min(max_age, stream.max_age or max_age)
-        return namespace.set_policy(StreamPolicy(RetentionPolicy(RetentionMode.AUTO, max_age)), stream.name)
+        return namespace.update_policy(stream.name, max_age=max_age)
 
     async def _replace_topic(self, namespace: Namespace, rng: random.Random) -> None:
         if stream := self.checker.streams.get(PARTITION):

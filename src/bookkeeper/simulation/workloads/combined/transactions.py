@@ -344,7 +344,7 @@ class TransactionPrograms:
 async def _drop_open_segment(namespace: Namespace, name: str) -> None:
     for segment in (await namespace.info(name)).segments[-1:]:
         if not segment.completed:
-            await namespace.client.delete_ledger(segment.ledger_id)
+            await namespace.client.delete_ledger(segment.ledger_id, ignore_stream=True)
     await namespace.recover(name, drop_missing=True)
 
 
