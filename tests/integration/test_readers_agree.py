@@ -156,7 +156,8 @@ class Case:
 
     def offloaded(self):
         self.completed()
-        bookkeeper.spark.offload(None, self.uri, str(self.directory), stream=self.name, delete=True, apply=True)
+        for delete in (False, True):  # the second run compares the files with the ledgers
+            bookkeeper.spark.offload(None, self.uri, str(self.directory), stream=self.name, delete=delete, apply=True)
         assert self.namespace.info(self.name).segments[0].number > 1
 
     def published(self):

@@ -105,7 +105,7 @@ def purge_pins_the_stream_late(monkeypatch):
     """A retention policy is applied to whichever stream has the name after the bookies' clocks were read."""
     retain = Stream.retain
 
-    async def by_name(self, policy, _in_force=None):
+    async def by_name(self, policy, _in_force=None, _files=None):
         async def apply(*args, **options):
             return await (await Stream.load(self.context, self.name)).truncation().apply(*args, **options)
 

@@ -91,7 +91,7 @@ async def search(s, seed, races):
         await s.wait(task)
     await s.on("m", spaces["m"].maintain())
     left = {each for each in await s.on("m", paths(spaces["m"])) if "/.kafka" not in each and "/.receipts" not in each}
-    assert left == {"/ns", "/ns/.config", "/ns/.config/streams", "/ns/.retention"}
+    assert left == {"/ns", "/ns/.archives", "/ns/.config", "/ns/.config/streams", "/ns/.retention"}
 
 
 def run(player, seeds):

@@ -48,6 +48,7 @@ from bookkeeper.streams.segments import receipts
 from bookkeeper.streams.stream import Stream
 from bookkeeper.streams.topics import Topics
 from bookkeeper.streams.topics.acls import Operation
+from tests.support.archives import files_in, offload
 
 from .scenario import play
 
@@ -382,6 +383,7 @@ async def test_a_source_that_bookies_have_partly_deleted_is_repaired_or_replaced
 @simulated
 async def test_offloaded_segments_keep_their_files(site):
     await site.write("a", "a")
+    await site.ns.add_archive("/archive")
     await site.back_up()
     await site.write("a", "b", "c")
     stream = await Stream.load(site.ns.context, "a")
@@ -392,6 +394,23 @@ async def test_offloaded_segments_keep_their_files(site):
     await asyncio.sleep(GC_SECONDS)
     assert (await site.recover())["a"].gaps == ()
     assert await site.ns.context.offloads("a").load() == before
+    assert await site.ns.archives() == ["/archive"]
+
+
+@simulated
+async def test_files_that_retention_relied_on_are_listed_again_and_deleted_ones_stay_hidden(site, tmp_path):
+    await site.write("a", "a")
+    await site.ns.add_archive(str(tmp_path))
+    await site.back_up()
+    await site.write("a", "b", "c", "d")
+    await offload(site.ns, "a", tmp_path, [1, 2, 3], release=False)
+    await site.ns.purge("a", RetentionPolicy(RetentionMode.AUTO, max_bytes=0))
+    await site.ns.update_policy("a", offloaded_files="delete")
+    await site.ns.truncate("a", Position(2, 0, 0), delete=True)
+    before = await site.records("a")
+    await asyncio.sleep(GC_SECONDS)
+    await site.recover()
+    assert (await site.records("a"), len(before), files_in(tmp_path)) == (before, 3, [2, 3])
 
 
 @simulated

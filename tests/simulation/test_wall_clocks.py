@@ -86,6 +86,8 @@ READERS = {
     "streams/segments/receipts.py": "the period of a receipt, within the bounds of the cluster's clock",
     "restoring/adoption.py": "when a restored segment was completed, or an already deleted ledger replaced",
     "streams/decisions.py": "when a backup was requested, which only spares a restarted keeper one backup",
+    "streams/context.py": "as `streams/decisions.py`",
+    "doctor/namespaces/archives.py": "which expired segments wait for the offload job, for a warning of `doctor`",
     "restoring/expiring.py": "which records have expired, for the operator's review",
     "restoring/roll_forward.py": "compared with a backup's time; a day's difference makes a restore cautious",
     "streams/segments/intents.py": "when an intent was stored, for `doctor`",

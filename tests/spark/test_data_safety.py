@@ -35,6 +35,7 @@ from bookkeeper.streams.reading.reader import RecordBatch
 from bookkeeper.streams.retention.choice import RetentionMode, RetentionPolicy
 from bookkeeper.streams.retention.policies import StreamPolicy
 from bookkeeper.types import LedgerState
+from tests.support.archives import expire_like_0_7
 
 from .support import LiveCluster, spark_command
 from .test_streams import Streams, numbers
@@ -215,6 +216,8 @@ def test_truncation_applies_to_offloaded_segments(stream):
 def test_retention_keeps_files_readable_and_a_gap_is_reported(stream):
     stream.offload(keep=2)
     stream.do(lambda namespace: namespace.purge("s", RetentionPolicy(RetentionMode.AUTO, max_bytes=0)))
+    assert (stream.live(), stream.read()) == ([3, 4], numbers(0, 24))
+    stream.do(lambda namespace: expire_like_0_7(namespace, "s", 4))
     with pytest.raises(StreamLossError, match="segment 3 is missing"):
         stream.read()
     assert stream.read(failOnDataLoss="false") == numbers(0, 12) + numbers(18, 24)
@@ -285,7 +288,7 @@ def test_a_file_restores_the_appended_bytes(stream, codec, monkeypatch):
         async with namespace.open_writer("k", create=True) as writer:
             for _ in range(2):
                 await writer.append_batch([b"unframed", b"", *(record.encode() for record in keyed)])
-        await namespace.set_policy(StreamPolicy(codec=codec), "k")
+        await namespace.set_policy(StreamPolicy(codec=codec), "k", encoded=True)
         async with namespace.open_reader("k", tail=False) as reader:
             return [(r.payload, r.txid, r.sequence_id, r.position) async for r in reader]
 

@@ -2,6 +2,7 @@
 
 import pyarrow.parquet as pq
 import pytest
+from pyarrow import fs
 
 import bookkeeper.spark
 from bookkeeper.errors import BookKeeperError
@@ -47,6 +48,8 @@ def test_offload_and_export(spark, cluster, streams, s3, monkeypatch):
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", ACCESS_KEY)
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET_KEY)
     assert streams.payloads("eu/orders") == numbers(0, 6)
+    streams.do(lambda namespace: namespace.delete("eu/orders", offloaded_files="delete"))
+    assert not [each for each in s3.get_file_info(fs.FileSelector(f"{BUCKET}/old", recursive=True)) if each.is_file]
 
 
 @pytest.mark.long

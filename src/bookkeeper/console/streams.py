@@ -154,7 +154,7 @@ class Streams:
                 config, runtime = self._monitor.config.client_settings(), self._monitor.runtime
                 opening = open_namespace(where, client=client, config=config, runtime=runtime)
                 namespace = await self._held.enter_async_context(opening)
-                await namespace.context.archives.start_list()
+                await namespace.context.start_archive_list()
                 self._opened[where] = namespace
         return self._opened[where]
 

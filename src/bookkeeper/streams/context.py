@@ -94,6 +94,11 @@ class NamespaceContext:
         """Return the index of a stream's offloaded segments. Raises `InvalidStreamNameError`."""
         return OffloadIndex(self.tree, self.logs.paths(name))
 
+    async def start_archive_list(self) -> None:
+        """Give a namespace of an earlier release its list of archives, unless it is read-only."""
+        if self.federation is None:
+            await self.archives.start_list()
+
     async def allow_archive(self, address: str) -> None:
         """Add an archive to the list, and ask for a backup, because no receipt restores it."""
         self.check_writable()

@@ -435,7 +435,7 @@ class Streams(HidesInternals, deprecated="offloads release_offloaded segment_sto
         except BookKeeperError as error:
             log.warning("could not finish Kafka's overdue transactions: %s", error)
         await sweep(self.context, self._sweep_topics)
-        await self.context.archives.start_list()
+        await self.context.start_archive_list()
         return await maintain(self.context, [name async for name in self.list(recursive=True)], orphan_grace)
 
     async def _finish_transactions(self) -> None:

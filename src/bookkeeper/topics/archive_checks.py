@@ -70,7 +70,7 @@ async def _responses(context: NamespaceContext, request: str) -> dict[int, str]:
 
 async def respond_to_checks(context: NamespaceContext, node_id: Callable[[], int]) -> None:
     """Respond to each request under the broker's current id, until cancelled. Raises the errors of the store."""
-    await context.archives.start_list()
+    await context.start_archive_list()
     responses: dict[str, EphemeralNode] = {}
     try:
         async with aclosing(context.tree.watch_children(_directory(context))) as listings:

@@ -3,7 +3,6 @@
 import asyncio
 import pickle
 import sys
-from functools import partial
 
 import pytest
 import typer
@@ -149,7 +148,7 @@ async def test_truncating_beyond_the_end_needs_confirmation_or_force(ns, run, mo
     monkeypatch.setattr(sys.stdin, "isatty", lambda: False)
     assert await run(manage.truncate, "a", "99/0/0") == 1
     assert (await ns.count("a"), capsys.readouterr().err.count("beyond the end")) == (2, 2)
-    await run(partial(manage.truncate, force=True), "a", "99/0/0")
+    await run(manage.truncate, "a", "99/0/0", "--force")
     assert await ns.count("a") == 0
 
 

@@ -106,7 +106,7 @@ async def test_once_chosen_retention_counts_and_deletes_the_files_oldest_first(n
     assert (await readable(ns), files_in(tmp_path)) == ([3, 4, 5], [3])
     await ns.subscriptions("a").delete("slow")
     await ns.purge("a", ALL_BUT_NEWEST)
-    assert (await readable(ns), files_in(tmp_path), await ns.context.offloads("a").numbers()) == ([5], [], [])
+    assert (await readable(ns), files_in(tmp_path), [*await ns.context.offloads("a").numbers()]) == ([5], [], [])
 
 
 async def test_a_reader_whose_file_expires_gets_a_truncation(ns, stream, tmp_path):
