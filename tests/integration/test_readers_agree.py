@@ -103,7 +103,7 @@ class Case:
             yield ms, next(at for at in self.offsets() if self.stored[at].event_ms >= ms)
 
     def set_policy(self, **policies):
-        self.namespace.set_policy(StreamPolicy(codec=Codec.KV1, **policies), self.name)
+        self.namespace.set_policy(StreamPolicy(codec=Codec.KV1, **policies), self.name, replace=True)
 
     def run(self, call):
         async def connected():

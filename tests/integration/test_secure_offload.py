@@ -8,6 +8,7 @@ import pytest
 import bookkeeper
 import bookkeeper.spark
 from bookkeeper import ArchiveError, BookKeeperError
+from bookkeeper.spark.session import close_idle
 from bookkeeper.streams.stream import Stream
 from tests.chaos.process import until
 from tests.support.archives import files_in, write_file
@@ -49,6 +50,7 @@ async def test_a_writer_cannot_choose_the_addresses_that_servers_open(tmp_path):
                 await offload()
             await cluster.run("stream", "archives", "--add", archive, *admin)
             assert len((await offload()).deleted) == 2
+            await asyncio.to_thread(close_idle)  # the job's connection must not outlive the cluster
             assert await consume(tmp_path / "shop.librdkafka.json", 3) == [b"1", b"2", b"3"]
 
             async with namespace.open_writer("own", create=True) as own:

@@ -164,7 +164,7 @@ async def test_streams_are_verified_and_maintained(shell: Shell) -> None:
     done = json.loads(await shell.good("maintain", "--json"))
     assert done.pop("orphans") == {"deleted": [], "waiting": [], "kept": []}
     assert done == {"streams": 1, "deleted": {}, "failed": {}, "collected_ledgers": [], "recovered": []}
-    process = await shell.ledger("delete", str(rows[0]["ledger"]), "--force")
+    process = await shell.ledger("delete", str(rows[0]["ledger"]), "--force", "--ignore-stream")
     assert await process.wait() == 0
     code, out, err = await shell.run("verify", "a/b")
     assert (code, "does not exist" in out, "1 finding" in err) == (1, True, True)
@@ -200,7 +200,7 @@ async def test_policies_lag_and_truncated_starts(shell: Shell) -> None:
     assert json.loads(await shell.good("policy", "a", "--json")) == shown
     await shell.good("read", "a", "--subscriber", "s", "-n", "1")
     assert json.loads(await shell.good("subscribers", "a", "--lag", "--json")) == {"s": {"position": "1/0/1", "lag": 2}}
-    assert shell.uri in (await shell.run("truncate", "a", "1/0/2"))[2]
+    assert shell.uri in (await shell.run("truncate", "a", "1/0/2", "--force"))[2]
     await shell.good("recover", "a")
     await shell.good("seal", "a", "--force")
     code, _, err = await shell.run("read", "a", "--subscriber", "s")

@@ -14,6 +14,8 @@ import sys
 import time
 from contextlib import closing, contextmanager
 from itertools import count
+from pathlib import Path
+from tempfile import mkdtemp
 from types import SimpleNamespace
 from typing import NamedTuple
 
@@ -135,9 +137,14 @@ class Stream:
     def create(self):
         self.records, self.first, self.offloaded, self.truncated_files = [], 0, False, False
         self.namespace.create("s")
+        self.use_new_archive()
         self.namespace.set_policy(StreamPolicy(codec=Codec.KV1 if self.keyed else Codec.RAW), "s")
         self.append()
         self.back_up()
+
+    def use_new_archive(self):
+        """The job refuses a directory with the files of an earlier history."""
+        self.archive = Path(mkdtemp(dir=self.directory))
 
     def append(self, least=1):
         self.writer = self.writer or self.namespace.open_writer("s", policy=WritePolicy(visibility=Visibility.MANUAL))
@@ -165,12 +172,12 @@ class Stream:
 
     def offload(self):
         options = {"keep": self.dice.randrange(2), "delete": self.dice.random() < 0.7}
-        bookkeeper.spark.offload(None, self.uri, str(self.directory / "archive"), stream="s", apply=True, **options)
+        bookkeeper.spark.offload(None, self.uri, str(self.archive), stream="s", apply=True, **options)
         self.offloaded = True
 
     def recreate(self):
         self.close_writer()
-        self.namespace.delete("s")
+        self.namespace.delete("s", offloaded_files="keep")
         self.create()
 
     def copy_store(self, *names):
@@ -190,6 +197,7 @@ class Stream:
 
     def restore(self):
         self.copy_store("backup.db", "meta.db")
+        self.use_new_archive()
         self.records, self.first = self.records[: self.saved[0]], self.saved[1]
         self.cluster.run(
             self.cluster.driver.restores.skip_ids(

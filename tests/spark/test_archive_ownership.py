@@ -72,7 +72,7 @@ def test_a_first_offload_refuses_a_directory_with_foreign_files(stream):
     stream.do(lambda namespace: namespace.delete("s", offloaded_files="keep"))
     stream.do(stream.fill)
     for apply in (False, True):
-        with pytest.raises(ArchiveError, match=f"another cluster or of an earlier stream named s, such as {own.name}"):
+        with pytest.raises(ArchiveError, match=f"stream s does not list, such as {own.name}"):
             stream.offload(delete=True, apply=apply)
     own.unlink()
     assert len(stream.offload(delete=True).deleted) == 3

@@ -229,7 +229,7 @@ def test_a_killed_job_can_be_rerun(spark: SparkSession, streams: Streams, tmp_pa
     assert whole.stat().st_mtime_ns == there, "what is whole is taken as it is"
     assert [bytes(row.payload) for row in rows(spark, streams, "killed", readFrom="archive")] == numbers(0, 300)
 
-    streams.do(lambda namespace: namespace.delete("killed"))
+    streams.do(lambda namespace: namespace.delete("killed", offloaded_files="keep"))
     streams.append("killed", numbers(500, 510), roll=100)
     assert [bytes(row.payload) for row in rows(spark, streams, "killed")] == numbers(500, 510), "another life"
 

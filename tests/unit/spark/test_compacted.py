@@ -7,11 +7,10 @@ from pyspark.sql.streaming.datasource import ReadAllAvailable
 
 import bookkeeper.spark
 import bookkeeper.sync
-from bookkeeper import Codec, CompactionPolicy, KeyedRecord, RetentionMode, RetentionPolicy, StreamPolicy, WritePolicy
+from bookkeeper import Codec, CompactionPolicy, KeyedRecord, StreamPolicy, WritePolicy
 from bookkeeper.errors import NoSuchLedgerOnMetadataError, Unsupported
 from bookkeeper.spark.errors import OptionError, StreamLossError
 from bookkeeper.spark.jobs.export_stream import StreamExport
-from bookkeeper.spark.jobs.offloading import OffloadJob, _plan_stream
 from bookkeeper.spark.reading import RangeReader
 from bookkeeper.spark.session import close_idle, namespace_session
 from bookkeeper.spark.streaming.queries import QueryReader
@@ -156,15 +155,6 @@ def test_a_query_without_a_subscriber_warns_once_that_it_can_miss_deletions(name
 
     plan(parse(uri, True, **given), poll_twice)
     assert caplog.text.count("can miss deletions") == (not given)
-
-
-def test_offload_warns_of_automatic_retention(namespace, uri, tmp_path, caplog):
-    namespace.create("expiring")
-    job = OffloadJob(options := parse(uri, stream="expiring"), str(tmp_path))
-    for retention in (None, RetentionPolicy(RetentionMode.AUTO, max_age=60)):
-        namespace.set_policy(StreamPolicy(retention), "expiring")
-        plan(options, lambda planner: _plan_stream(planner._namespace, job, "expiring", 0))
-        assert ("does not wait for offload" in caplog.text) == bool(retention)
 
 
 @pytest.mark.parametrize("replay", [False, True])

@@ -350,8 +350,9 @@ def _check_folder(plan: StreamPlan) -> None:
     names = {each.base_name for each in found if each.is_file and each.extension == "parquet"}
     if foreign := names - plan.own_files:
         raise ArchiveError(
-            f"{folder} has files of another cluster or of an earlier stream named {plan.name}, such as {min(foreign)}: "
-            "choose another archive, or move the files away if no cluster uses them"
+            f"{folder} has files that stream {plan.name} does not list, such as {min(foreign)}. They are from another "
+            "cluster, an earlier stream of that name, or before a restore. Choose another archive, or move the files "
+            "away if no cluster uses them"
         )
 
 
