@@ -244,8 +244,7 @@ def test_overwritten_records_do_not_reappear(spark: SparkSession, streams: Strea
     streams.append("moved", numbers(0, 10))
     offload(spark, streams, tmp_path, "moved", apply=True)
     with pytest.raises(Unsupported, match="Parquet"):
-        streams.do(lambda namespace: namespace.update_policy("moved", offloaded_files="keep"))
-    streams.do(lambda namespace: namespace.rename("moved", "elsewhere"))
+        streams.do(lambda namespace: namespace.rename("moved", "elsewhere"))
 
 
 def test_the_command(spark: SparkSession, streams: Streams, tmp_path: Path) -> None:
