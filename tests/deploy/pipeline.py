@@ -209,6 +209,10 @@ class Pipeline:
             ends = [TopicPartition(ORDERS, each, OFFSET_END) for each in range(PARTITIONS)]
             return [each.result() for each in admin.delete_records(ends).values()]
 
+        for partition in range(PARTITIONS):  # DeleteRecords refuses to pass the job's subscriber
+            subscribers = f"bookkeeper stream subscribers {ORDERS}/{partition}"
+            for name in json.loads((await self._cluster.shell(f"{subscribers} --json")).stdout):
+                await self._cluster.shell(f"{subscribers} --delete {name}")
         await self._cluster.shell(f"bookkeeper acl add --principal 'User:*' --operation Delete --topic {ORDERS}")
         for step in self._debezium.__enter__, self._add_order, self._debezium.stop, delete_all:
             await self.on_client(step)

@@ -198,7 +198,7 @@ def test_records_that_were_deleted_unread_stop_the_job(delta, namespace, partiti
     for n in range(2):
         delta.send_values({"n": n}, partition=partition)
     stream = f"{delta.topic}/{partition}"
-    namespace.truncate(stream, namespace.last(stream).position)
+    namespace.truncate(stream, namespace.last(stream).position, force=True)
     with pytest.raises(StreamLossError):
         delta.run()
     delta.run(failOnDataLoss=False)

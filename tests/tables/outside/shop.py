@@ -170,7 +170,7 @@ def replay(pipeline, one_round):
     if one_round["event"] == "grow":
         pipeline.namespace.topics.alter(pipeline.topic, partitions=3)
     for partition, records in enumerate(one_round["partitions"]):
-        with pipeline.namespace.open_writer(f"{pipeline.topic}/{partition}", keyed=True) as writer:
+        with pipeline.namespace.open_writer(f"{pipeline.topic}/{partition}", keyed=True, encoded=True) as writer:
             for data in (record.encode("latin-1") for record in records):
                 writer.append(data, txid=bookkeeper.KeyedRecord.decode(data).event_ms)
 
