@@ -14,6 +14,7 @@ from ..topics.errors import (
     TopicLimitError,
     TopicNotFoundError,
 )
+from ..topics.offloaded_files import OffloadedTopicError
 from ..topics.transactions.rules import Reason, Refused
 
 MAX_MESSAGE_LENGTH = 2000
@@ -127,6 +128,7 @@ _CODES: dict[type[BaseException], Code] = {
     InvalidPartitionsError: Code.INVALID_PARTITIONS,
     InvalidTopicConfigError: Code.INVALID_CONFIG,
     TopicLimitError: Code.POLICY_VIOLATION,
+    OffloadedTopicError: Code.POLICY_VIOLATION,
     StreamNotFoundError: Code.UNKNOWN_TOPIC_OR_PARTITION,
     EndOfStreamError: Code.POLICY_VIOLATION,
     NotEnoughBookiesError: Code.NOT_ENOUGH_REPLICAS,

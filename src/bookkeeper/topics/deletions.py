@@ -33,6 +33,7 @@ from ..streams.retention.policies import StreamPolicy
 from ..streams.stream import Stream
 from .adoptions import describe_stream
 from .changes import Partition, TopicChanges, partitions_of
+from .offloaded_files import check_deletions, stored_choice
 from .topic import State, Topic, adopted_id, same_but_for_leaders
 from .topic_list import TopicList
 
@@ -71,6 +72,7 @@ class TopicDeletions:
     ) -> dict[str, Topic | None]:
         """List topics as `deleting`, given their names and perhaps their ids. Return those that were found, with None
         for one that is gone already. Without `adopted_too`, omit the adopted ones, whose streams may have changed."""
+        await check_deletions(self._context, self._list, wanted)
         await tx.hold(self._list.updating)
         stored, found = await self._list.read_in(tx), dict[str, Topic | None]()
         for name, topic_id in wanted.items():
@@ -191,7 +193,7 @@ class TopicDeletions:
             try:
                 marker = await self._context.tree.get(stream.paths.topic, fresh=True)
                 if await self._is_deleting(partition.topic) and not _is_successor(partition, _data(marker)):
-                    await stream.delete(lock)
+                    await stream.delete(lock, await stored_choice(stream))
             finally:
                 await lock.release()
 

@@ -490,7 +490,10 @@ class Partition:
                 log.warning("cannot delete records of %s: they are in another writer's open segment", self.log.name)
                 raise KafkaError(Code.POLICY_VIOLATION)
             position = await self.log.position_at(start := max(offset, self.log.start))
-            await stream.warn_of_unread(position)
+            if names := await stream.overtaken(position):
+                text = "cannot delete records of %s that are unread by %s; use `bookkeeper stream truncate --force`"
+                log.warning(text, self.log.name, ", ".join(names))
+                raise KafkaError(Code.POLICY_VIOLATION)
             await truncation.truncate(position, offset=start, frees=True)
         if offset >= self.log.start:  # also for a repeated request, whose first attempt may have ended here
             await truncation.free()

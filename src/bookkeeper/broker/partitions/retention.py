@@ -2,6 +2,8 @@
 
 After a purge, a partition is left alone until a watch reports a change of its policy, segments or subscribers, records
 are added under a size limit, or its oldest segment is old enough. So an idle partition costs no metadata request.
+
+The broker also tells the offload job whether it can open the files whose ledgers that job is about to delete.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ from ... import RetentionPolicy
 from ...errors import BookKeeperError
 from ...metadata.walking import gather_bounded
 from ...runtime import TaskScope
+from ...topics.archive_checks import respond_to_checks
 from ...topics.partition_maintenance import PartitionMaintenance
 from ...topics.topic import Topic
 from ..cluster.membership import repeat
@@ -46,6 +49,8 @@ class Retention:
 
     def start(self) -> None:
         self._tasks.spawn(repeat("retention", self._run_pass, min(self._interval, URGENT_SECONDS)), name="passes")
+        respond = partial(respond_to_checks, self._namespace.context, lambda: self._cluster.node_id)
+        self._tasks.spawn(repeat("checking offloaded files", respond, 1.0), name="archives")
 
     async def close(self) -> None:
         await self._tasks.close()
