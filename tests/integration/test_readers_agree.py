@@ -103,7 +103,7 @@ class Case:
             yield ms, next(at for at in self.offsets() if self.stored[at].event_ms >= ms)
 
     def set_policy(self, **policies):
-        self.namespace.set_policy(StreamPolicy(codec=Codec.KV1, **policies), self.name)
+        self.namespace.set_policy(StreamPolicy(codec=Codec.KV1, **policies), self.name, replace=True)
 
     def run(self, call):
         async def connected():
@@ -156,7 +156,8 @@ class Case:
 
     def offloaded(self):
         self.completed()
-        bookkeeper.spark.offload(None, self.uri, str(self.directory), stream=self.name, delete=True, apply=True)
+        for delete in (False, True):  # the second run compares the files with the ledgers
+            bookkeeper.spark.offload(None, self.uri, str(self.directory), stream=self.name, delete=delete, apply=True)
         assert self.namespace.info(self.name).segments[0].number > 1
 
     def published(self):

@@ -27,7 +27,7 @@ async def use_streams(ns, rng, own):
     name, renamed = (f"{rng.choice(['a', 'a/b', 'c'])}/{own}{number}" for number in range(2))
     await ns.create(name)
     await ns.set_policy(StreamPolicy(codec=Codec.KV1), name)
-    await ns.rename(name, renamed)
+    await ns.rename(name, renamed, reuse_name=True)
     assert await ns.codec(renamed) is Codec.KV1
     await ns.delete(renamed)
 
@@ -91,7 +91,7 @@ async def search(s, seed, races):
         await s.wait(task)
     await s.on("m", spaces["m"].maintain())
     left = {each for each in await s.on("m", paths(spaces["m"])) if "/.kafka" not in each and "/.receipts" not in each}
-    assert left == {"/ns", "/ns/.config", "/ns/.config/streams", "/ns/.retention"}
+    assert left == {"/ns", "/ns/.archives", "/ns/.config", "/ns/.config/streams", "/ns/.retention"}
 
 
 def run(player, seeds):
