@@ -39,7 +39,7 @@ from tests.support import sink
 pytestmark = pytest.mark.slow
 
 NUMBERS, HOUR = count(), 3_600_000
-STORED, REFUSED, WARNED, RESTAMPED = "stored", "refused", "stored with one warning", "stored with the current time"
+STORED, REFUSED, RESTAMPED = "stored", "refused", "stored with the current time"
 
 
 @pytest.fixture(scope="module")
@@ -49,15 +49,13 @@ def cluster():
 
 
 class Site:
-    def __init__(self, cluster, caplog, directory):
+    def __init__(self, cluster, directory):
         self.directory = directory
-        self.cluster, self.caplog, self.uri = cluster, caplog, f"distributedlog-{cluster.uri}?namespace=/streams"
+        self.cluster, self.uri = cluster, f"distributedlog-{cluster.uri}?namespace=/streams"
         self.ns = bookkeeper.sync.open_namespace(self.uri, create=True)
 
     def new_topic(self, configs=None):
-        topic = self.ns.topics.create(f"topic-{next(NUMBERS)}", 1, configs).name
-        self.caplog.clear()
-        return topic
+        return self.ns.topics.create(f"topic-{next(NUMBERS)}", 1, configs).name
 
     def run(self, line):
         result = CliRunner().invoke(app, [*line.split(), "--uri", self.cluster.uri])
@@ -116,45 +114,45 @@ class Site:
         assert [(each.key, each.value) for each in found] == [(record.key, record.value)] * 2
         if record.event_ms not in (None, found[0].timestamp):
             return RESTAMPED
-        return (STORED, WARNED)[self.caplog.text.count("that a broker would not store")]
+        return STORED
 
-    def compare(self, configs, record, strict, lenient):
+    def compare(self, configs, record, producers, stream_writers):
         """`topic produce` takes no timestamps."""
-        expected = dict.fromkeys(["broker", "producer", *["command"] * (record.event_ms is None)], strict)
-        expected |= dict.fromkeys(["stream", "sink", "appending_sink"], lenient)
+        expected = dict.fromkeys(["broker", "producer", *["command"] * (record.event_ms is None)], producers)
+        expected |= dict.fromkeys(["stream", "sink", "appending_sink"], stream_writers)
         assert {writer: self.outcome(writer, configs, record) for writer in expected} == expected
 
 
 @pytest.fixture
-def site(cluster, caplog, tmp_path):
-    with (made := Site(cluster, caplog, tmp_path)).ns:
+def site(cluster, tmp_path):
+    with (made := Site(cluster, tmp_path)).ns:
         yield made
 
 
 CASES = [
     ("max.message.bytes", 1000, KeyedRecord(b"x" * 900, b"k"), STORED, STORED),
-    ("max.message.bytes", 1000, KeyedRecord(b"x" * 1001, b"k"), REFUSED, WARNED),
+    ("max.message.bytes", 1000, KeyedRecord(b"x" * 1001, b"k"), REFUSED, REFUSED),
     ("message.timestamp.after.max.ms", 3 * HOUR, KeyedRecord(b"x", event_ms=2 * HOUR), STORED, STORED),
-    ("message.timestamp.after.max.ms", HOUR, KeyedRecord(b"x", event_ms=2 * HOUR), REFUSED, WARNED),
-    ("message.timestamp.before.max.ms", HOUR, KeyedRecord(b"x", event_ms=-2 * HOUR), REFUSED, WARNED),
+    ("message.timestamp.after.max.ms", HOUR, KeyedRecord(b"x", event_ms=2 * HOUR), REFUSED, REFUSED),
+    ("message.timestamp.before.max.ms", HOUR, KeyedRecord(b"x", event_ms=-2 * HOUR), REFUSED, REFUSED),
     ("message.timestamp.type", "LogAppendTime", KeyedRecord(b"x"), STORED, STORED),
-    ("message.timestamp.type", "LogAppendTime", KeyedRecord(b"x", event_ms=2 * HOUR), RESTAMPED, WARNED),
+    ("message.timestamp.type", "LogAppendTime", KeyedRecord(b"x", event_ms=2 * HOUR), RESTAMPED, REFUSED),
     ("cleanup.policy", "compact", KeyedRecord(b"x", b"k"), STORED, STORED),
     ("cleanup.policy", "compact", KeyedRecord(b"x"), REFUSED, REFUSED),
 ]
 
 
-@pytest.mark.parametrize(("setting", "value", "record", "strict", "lenient"), CASES)
-def test_every_writer_under_every_setting(site, setting, value, record, strict, lenient):
+@pytest.mark.parametrize(("setting", "value", "record", "producers", "stream_writers"), CASES)
+def test_every_writer_under_every_setting(site, setting, value, record, producers, stream_writers):
     assert {each[0] for each in CASES} >= set(names_for(Effect.ADMISSION))
     record = replace(record, event_ms=record.event_ms and record.event_ms + 1000 * int(time.time()))
-    site.compare({setting: value}, record, strict, lenient)
+    site.compare({setting: value}, record, producers, stream_writers)
 
 
 def test_one_new_rule_reaches_every_writer(site, monkeypatch):
     rule = admission.Rule(lambda _to, batch, _now: "too short" if batch.largest < 50 else None, admission.Fault.RECORD)
     monkeypatch.setattr(admission, "RULES", (*admission.RULES, rule))
-    site.compare({}, KeyedRecord(b"x"), REFUSED, WARNED)
+    site.compare({}, KeyedRecord(b"x"), REFUSED, REFUSED)
 
 
 def policy(**fields):
@@ -218,6 +216,7 @@ def test_python_and_the_command_warn_alike(site, caplog, line, python, warning):
     for call in (python, lambda _, topic: site.run(line.format(topic))):
         call(site.ns, topic := site.new_topic())
         assert (caplog.text.count(warning), site.ns.codec(f"{topic}/0")) == (1, Codec.KV1)
+        caplog.clear()
 
 
 def test_a_limit_needs_a_mode_in_a_policy_but_not_in_the_command(site):

@@ -342,8 +342,7 @@ class StreamWriter(StreamWriterCalls):
         """Append a record, wait for its acknowledgement, and return its position."""
         core = self._writer.core
         data = checked_record(payload, key, headers, timestamp, core.keyed, core.check_payload)
-        if core.schema is not None or core.needs_keys:
-            core.checked_row(data)
+        core.check_record(data)
         return self._write(_RecordPost(self._queue, [data], checked_txid(txid)), Deadline(timeout)).first
 
     def append_batch(
@@ -357,8 +356,7 @@ class StreamWriter(StreamWriterCalls):
     ) -> Positions:
         """Append consecutive records, wait until all are acknowledged, and return their positions."""
         copied, wanted = checked_batch(payloads, txid, txids, as_sets, self._writer.core.check_payload)
-        if self._writer.core.schema is not None or self._writer.core.needs_keys:
-            copied = list(map(self._writer.core.checked_row, copied))
+        self._writer.core.check_records(copied)
         if not copied:
             return Positions(())
         return self._write(_RecordPost(self._queue, copied, wanted, as_sets=as_sets), Deadline(timeout))
@@ -435,8 +433,7 @@ class StreamWriter(StreamWriterCalls):
         self._queue.unreported.clear()
 
     def _single(self, data: bytes, txid: int | None) -> Post:
-        if self._writer.core.schema is not None or self._writer.core.needs_keys:
-            self._writer.core.checked_row(data)
+        self._writer.core.check_record(data)
         post = _RecordPost(self._queue, data, checked_txid(txid))
         post.cancellable = False
         post.future.set_running_or_notify_cancel()

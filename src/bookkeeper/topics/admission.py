@@ -6,13 +6,18 @@ row in `config_table`, and add a rule here.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
-from ..streams.formats.summary import BatchSummary
+from ..errors import IncorrectParameterError
+from ..streams.errors import RecordTooLargeError
+from ..streams.formats.keyed import may_have_timestamp
+from ..streams.formats.summary import BatchSummary, summarize
 from .configs import LARGEST_RECORD, number
 from .topic import Topic
+
+MAX_REMEMBERED_SIZES = 1024
 
 Clock = tuple[int, int]
 """The earliest and the latest value that the current time can have."""
@@ -41,34 +46,21 @@ class _Numbers(dict[str, int]):
 
 
 class Admission:
-    """Applies a topic's rules for one writer.
+    """Applies a topic's rules for one writer. `largest` is the size limit of a stored record."""
 
-    - `largest`: the size limit of a stored record.
-    - `warn`: given by a stream's writer and by Spark's sink, whose users rely on them to store what some rules refuse.
-      It is called once for each such rule, with the rule's name and a message.
-    """
-
-    def __init__(
-        self, topic: Topic, largest: int = LARGEST_RECORD, warn: Callable[[str, str], object] | None = None
-    ) -> None:
-        self.topic, self.largest = topic, largest
+    def __init__(self, topic: Topic, largest: int = LARGEST_RECORD) -> None:
+        self.topic = topic
+        self.largest = largest
         self.replaces_times = topic.configs.get("message.timestamp.type") == "LogAppendTime"
         """Whether the writer is to give all records the current time."""
         self.numbers = _Numbers(topic)
-        self._warn = warn
         self._rules = tuple(rule for rule in RULES if rule.check is not _keys or topic.compacts)
 
     def check(self, batch: BatchSummary, now: Clock) -> Violation | None:
         """Return why the batch is refused, if it is."""
         for rule in self._rules:
-            if (message := rule.check(self, batch, now)) is None:
-                continue
-            if self._warn is None or rule.binds_all:
+            if (message := rule.check(self, batch, now)) is not None:
                 return Violation(rule.fault, message)
-            self._rules = tuple(each for each in self._rules if each is not rule)
-            self._warn(
-                rule.check.__name__, f"topic {self.topic.name} gets records that a broker would not store: {message}"
-            )
         return None
 
     def check_size(self, size: int) -> Violation | None:
@@ -79,6 +71,30 @@ class Admission:
         return Violation(
             Fault.SIZE, f"a message of {size} bytes exceeds max.message.bytes={limit}; split it, or run `{command}`"
         )
+
+
+class StreamAdmission:
+    """Applies a topic's rules to the encoded records of a stream writer, which checks their keys itself."""
+
+    def __init__(self, topic: Topic, now_ms: Callable[[], int], *, keyed: bool) -> None:
+        self._admission = Admission(topic)
+        self._now_ms = now_ms
+        self._keyed = keyed
+        self._accepted_sizes: set[int] = set()
+        """The sizes of single records without a timestamp that have passed. The rules see nothing else of those."""
+
+    def admit(self, payloads: Sequence[bytes]) -> None:
+        """Raise `RecordTooLargeError` or `IncorrectParameterError` unless the topic accepts all these records."""
+        is_plain_record = len(payloads) == 1 and not may_have_timestamp(payloads[0])
+        if is_plain_record and len(payloads[0]) in self._accepted_sizes:
+            return
+        now = self._now_ms()
+        violation = self._admission.check(summarize(payloads, keyed=self._keyed), (now, now))
+        if violation is not None:
+            kind = RecordTooLargeError if violation.fault is Fault.SIZE else IncorrectParameterError
+            raise kind(f"topic {self._admission.topic.name}: {violation.message}")
+        if is_plain_record and len(self._accepted_sizes) < MAX_REMEMBERED_SIZES:
+            self._accepted_sizes.add(len(payloads[0]))
 
 
 def cannot_store_keys(stream: str) -> str:
@@ -102,7 +118,7 @@ def _timestamps(to: Admission, batch: BatchSummary, now: Clock) -> str | None:
     if batch.times is None:
         return None
     if to.replaces_times:
-        return "they keep their own timestamps, despite message.timestamp.type=LogAppendTime; omit the timestamps"
+        return "records cannot have their own timestamps with message.timestamp.type=LogAppendTime; omit them"
     ahead, behind = batch.times[1] - now[1], now[0] - batch.times[0]
     if ahead > to.numbers[config := "message.timestamp.after.max.ms"]:
         return f"a timestamp is {ahead} ms after the current time; check the clocks, or raise {config}"
@@ -120,12 +136,11 @@ def _keys(to: Admission, batch: BatchSummary, _: Clock) -> str | None:
 class Rule(NamedTuple):
     check: Callable[[Admission, BatchSummary, Clock], str | None]
     fault: Fault
-    binds_all: bool = False
 
 
 RULES: tuple[Rule, ...] = (
-    Rule(_record_size, Fault.SIZE, binds_all=True),
+    Rule(_record_size, Fault.SIZE),
     Rule(_message_size, Fault.SIZE),
     Rule(_timestamps, Fault.TIMESTAMP),
-    Rule(_keys, Fault.RECORD, binds_all=True),
+    Rule(_keys, Fault.RECORD),
 )

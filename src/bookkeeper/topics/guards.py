@@ -7,7 +7,6 @@ import logging
 import re
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 
 from ..errors import BookKeeperError, ConfigurationError, StreamMetadataError
 from ..streams.features import Feature
@@ -18,7 +17,7 @@ from ..streams.operations import Streams
 from ..streams.retention.policies import StreamPolicy
 from ..streams.stream import Stream
 from ..streams.writing.writer import StreamWriter
-from .admission import Admission
+from .admission import StreamAdmission
 from .catalog import ONLY_PARTITION_0, Topics
 from .errors import TopicError, TopicExistsError
 from .groups import read_groups
@@ -134,8 +133,8 @@ class TopicGuards(Guards):
     def attach(self, stream: Stream, writer: StreamWriter) -> None:
         with suppress(StreamMetadataError):
             if (topic := described_topic(stream.name, writer.core.settings)) is not None:
-                admission, now = Admission(topic, warn=partial(self._warn_once, topic)), stream.context.runtime.wall_ms
-                writer.core.sender.observer = lambda batch: admission.check(batch, (now(), now()))
+                now_ms = stream.context.runtime.wall_ms
+                writer.core.admit = StreamAdmission(topic, now_ms, keyed=writer.core.keyed).admit
 
     async def note_reader(self, stream: Stream) -> None:
         if stream.records.topic_mark and "/" not in stream.name:

@@ -139,19 +139,12 @@ async def test_writers_without_a_broker_get_the_copies_whatever_their_policy(k):
 @simulated(bookies=4)
 async def test_compacted_and_staged_records_get_the_copies(k):
     await create(k, 4, cleanup_policy="compact")
-    for value in b"old", b"new":
-        await k.send(KafkaRecord(value, b"key"))
-        await k.restart()
+    await k.send(KafkaRecord(b"old", b"key"), KafkaRecord(b"new", b"key"))
+    await k.restart()
     await k.ns.recover("t/0")
-    await k.ns.compact("t/0")
-    rewritten = [each.survivors for each in (await k.ns.info("t/0")).segments if each.survivors]
-    ledgers = [
-        await k.ns.client.get_ledger_metadata(each.stored_ledger_id)
-        for each in (await k.ns.info("t/0")).segments
-        if each.stored_ledger_id is not None
-    ]
-    assert rewritten
-    assert {each.write_quorum for each in ledgers} == {4}
+    while (survivors := (await k.ns.info("t/0")).segments[0].survivors) is None:
+        await asyncio.sleep(5)  # for the leader to compact it
+    assert (await k.ns.client.get_ledger_metadata(survivors.ledger_id)).write_quorum == 4
     assert (await k.ns.context.ledgers_of("t/0")).replication.write_quorum == 4
 
 

@@ -37,13 +37,11 @@ def summary_of(fields: Fields, payloads: Sequence[bytes], *, keyed: bool) -> Bat
 class TaskAdmission:
     def __init__(self, namespace: Namespace) -> None:
         self._namespace = namespace
-        self.warnings: dict[tuple[str, str], str] = {}
-        """By topic and rule, for the driver to log."""
 
     async def admit(self, topic: Topic, batch: BatchSummary, payloads: Sequence[bytes]) -> bool:
         """Return whether a record is too large for a plain stream. Raises `RecordTooLargeError`, `OptionError`."""
         context = self._namespace.client.context
-        admission = Admission(topic, warn=lambda rule, message: self.warnings.setdefault((topic.name, rule), message))
+        admission = Admission(topic)
         violation, now = None, context.runtime.wall_ms()
         if is_large := batch.largest > LARGEST_PAYLOAD:
             level = await self._namespace.context.features.broker_level()

@@ -73,7 +73,6 @@ class TaskAppender:
             partition,
             rows=self._rows,
             invalid_times=self._framing.invalid_times,
-            warnings=self._framing.admission.warnings,
         )
 
     async def abort(self) -> None:
@@ -93,7 +92,7 @@ class TaskAppender:
         writer = self._open.get(stream)
         if writer is None:
             writer = self._open[stream] = await self._begin(stream)
-            writer.core.sender.observer = None  # the task has checked the rows
+            writer.core.admit = None  # the task has checked the rows
         if txids is not None:
             check_txids(stream, txids, writer.last_txid, self._rows)
         try:

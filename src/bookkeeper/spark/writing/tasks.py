@@ -109,8 +109,6 @@ class TaskResult:
     """The number of rows of each stream with an event time outside the years 1970 to 9999."""
     unmarked_deletions: int = 0
     """The number of typed rows that look like tombstones, but were stored as rows of nulls."""
-    warnings: Mapping[tuple[str, str], str] = field(default_factory=dict)
-    """By topic and rule, what a broker would have refused."""
 
 
 def is_published(marker: Marker | None, batch: Batch) -> bool:
@@ -233,7 +231,7 @@ class TaskWriter:
         result = TaskResult(
             self._batch, partition, path, drafts, self._rows, keyed, self.skips, self._sums, types, self._counts
         )
-        return replace(result, invalid_times=self._framing.invalid_times, warnings=self._framing.admission.warnings)
+        return replace(result, invalid_times=self._framing.invalid_times)
 
     async def abort(self) -> None:
         """Delete the segments that the task is still writing. Closed ones are cleaned up when the batch ends."""

@@ -144,8 +144,6 @@ def _log_results(options: SinkOptions, columns: Layout, results: Sequence[TaskRe
             unmarked,
             options.stream or f"the streams in {columns.stream}",
         )
-    for warning in {rule: text for each in filter(None, results) for rule, text in each.warnings.items()}.values():
-        log.warning("%s", warning)
     invalid: Counter[str] = Counter()
     for result in filter(None, results):
         invalid += Counter(result.invalid_times)

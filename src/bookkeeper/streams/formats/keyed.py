@@ -151,6 +151,11 @@ def time_range(payloads: Sequence[bytes]) -> tuple[int, int] | None:
     return (min(times), max(times)) if times else None
 
 
+def may_have_timestamp(payload: bytes) -> bool:
+    """Return whether a payload begins like one with a timestamp."""
+    return payload[:_HEAD] in _STAMPED
+
+
 def _is_stamped(payload: bytes) -> bool:
     head, at = payload[:_HEAD], _HEAD + _MILLISECONDS.size
     if len(payload) > at and (

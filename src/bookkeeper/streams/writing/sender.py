@@ -21,7 +21,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from ...errors import (
     AccessError,
@@ -42,7 +42,6 @@ from ..errors import SegmentLimitError, StreamClosedError, TransmitError, transm
 from ..formats.keyed import time_range
 from ..formats.records import END_TXID
 from ..formats.segment import SegmentMetadata, with_lead
-from ..formats.summary import BatchSummary
 from ..policies.writing import Visibility, WritePolicy
 from ..segments.recovery import recover_stream
 from ..segments.store import SegmentStore, StreamState, check_first_txid, next_number, start_sequence_id
@@ -119,8 +118,6 @@ class Sender:
         ownership: Ownership,
         keyed: bool,
     ) -> None:
-        self.observer: Callable[[BatchSummary], object] | None = None
-        """Gets each batch that the caller has not encoded itself."""
         self._keyed = keyed
         self._ownership = ownership
         self._runtime = runtime
@@ -338,8 +335,6 @@ class Sender:
         times = time_range(payloads) if self._keyed else None
         if times is not None and segment.lead_ms is not None:
             segment.lead_ms = max(segment.lead_ms, times[1] - first_txid)
-        if self.observer is not None:
-            self.observer(BatchSummary(largest := max(map(len, payloads)), largest, times))
 
     def _label(self, segment: SegmentWriter) -> None:
         """Label a segment just before its first record. Only then is the previous one sure to be completed."""

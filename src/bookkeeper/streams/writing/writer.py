@@ -72,6 +72,8 @@ class WriterCore:
     """The stream's own stored settings when the writer was opened."""
     check_payload: PayloadCheck = checked_payload
     """Validates a payload that is stored unchanged."""
+    admit: Callable[[Sequence[bytes]], None] | None = None
+    """Raises unless the stream's topic accepts these records, of which there is at least one."""
 
     @property
     def open_segment(self) -> SegmentWriter:
@@ -89,30 +91,49 @@ class WriterCore:
             self.failure_raised = self.failed
             raise self.queue.refusal.with_traceback(None)
 
-    def checked_row(self, payload: Payload) -> bytes:
-        """Check that a payload may be appended to the stream, and return its bytes.
+    def check_record(self, data: bytes) -> None:
+        """Like `check_records` for one record. Every append calls this, so it is quick for a stream without rules."""
+        if self.schema is not None or self.needs_keys:
+            self._check_row(data)
+        if self.admit is not None:
+            self.admit((data,))
 
-        If the stream has a schema, raises `SchemaError` unless the payload uses a version known when the writer opened,
-        as readers could not decode it. Raises `IncorrectParameterError` for a keyless record in a compacted stream.
+    def check_records(self, payloads: Sequence[bytes]) -> None:
+        """Check that these payloads may be appended to the stream.
+
+        If the stream has a schema, raises `SchemaError` unless each uses a version known when the writer opened, as
+        readers could not decode it. Raises `IncorrectParameterError` for a keyless record in a compacted stream, and
+        that or `RecordTooLargeError` for a record that the stream's topic refuses.
         """
-        data = checked_payload(payload)
+        if self.schema is not None or self.needs_keys:
+            for data in payloads:
+                self._check_row(data)
+        if self.admit is not None and payloads:
+            self.admit(payloads)
+
+    def _check_row(self, data: bytes) -> None:
         if self.needs_keys and key_of(data) is None:
             raise IncorrectParameterError("the stream is compacted, so every record needs a key")
         if self.schema is None:
-            return data
+            return
         value = KeyedRecord.decode(data).value if self.keyed else data
         if value is not None and not self.schema.recognises(value):
             raise SchemaError(
                 "the stream has typed rows; write them with Spark, or encode them with Namespace.schema(name).encode. "
                 "After a change of the schema, open a new writer"
             )
-        return data
 
     def item_check(self) -> Callable[[Payload], bytes]:
         """Return the function that validates and copies each item of `append_many`."""
-        if self.schema is None and not self.needs_keys:
+        if self.schema is None and not self.needs_keys and self.admit is None:
             return self.check_payload
-        return lambda payload: self.checked_row(self.check_payload(payload))
+
+        def checked(payload: Payload) -> bytes:
+            data = self.check_payload(payload)
+            self.check_record(data)
+            return data
+
+        return checked
 
     def send_encoded(self, batch: EncodedBatch) -> None:
         """Append records that the caller encodes into entries. They are sent in this call unless something must be
@@ -250,8 +271,7 @@ class StreamWriter(HidesInternals, internal="core"):
         and the record may or may not be in the stream.
         """
         data = checked_record(payload, key, headers, timestamp, self.core.keyed, self.core.check_payload)
-        if self.core.schema is not None or self.core.needs_keys:
-            self.core.checked_row(data)
+        self.core.check_record(data)
         return (await self._write(Batch([data], checked_txid(txid)))).first
 
     async def append_batch(
@@ -270,8 +290,7 @@ class StreamWriter(HidesInternals, internal="core"):
         Raises the same errors as `append`. Not atomic: after a failure, the first records may be in the stream.
         """
         copied, wanted = checked_batch(payloads, txid, txids, as_sets, self.core.check_payload)
-        if self.core.schema is not None or self.core.needs_keys:
-            copied = list(map(self.core.checked_row, copied))
+        self.core.check_records(copied)
         return await self._write(Batch(copied, wanted, as_sets=as_sets)) if copied else Positions(())
 
     def append_nowait(
@@ -292,8 +311,7 @@ class StreamWriter(HidesInternals, internal="core"):
         """
         self.core.check()
         data = checked_record(payload, key, headers, timestamp, self.core.keyed, self.core.check_payload)
-        if self.core.schema is not None or self.core.needs_keys:
-            self.core.checked_row(data)
+        self.core.check_record(data)
         return self._queue.add_record(data, None if txid is None else checked_txid(txid))
 
     async def append_soon(
@@ -308,8 +326,7 @@ class StreamWriter(HidesInternals, internal="core"):
         """Like `append_nowait`, but wait for capacity instead of raising `BackpressureError`."""
         self.core.check()
         data = checked_record(payload, key, headers, timestamp, self.core.keyed, self.core.check_payload)
-        if self.core.schema is not None or self.core.needs_keys:
-            self.core.checked_row(data)
+        self.core.check_record(data)
         if self._queue.has_capacity(len(data) or 1):
             return self._queue.add_record(data, checked_txid(txid))
         batch = Batch([data], checked_txid(txid))
