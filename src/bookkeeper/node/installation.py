@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import os
 import pwd
+import re
 import shlex
 import shutil
+import stat
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from importlib.resources import files
+from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
@@ -27,6 +30,9 @@ UNIT_FILE, SHELL_FILE = Path(f"/etc/systemd/system/{UNIT}.service"), Path("/etc/
 _PROGRAM, _USUAL_PROGRAM = Path(sys.executable).with_name("bookkeeper"), "/opt/bookkeeper/bin/bookkeeper"
 _HIDDEN = "/home", "/root", "/run/user", "/tmp", "/var/tmp"
 """The unit's `ProtectHome` and `PrivateTmp` hide these directories from the node."""
+
+_SERVICE_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+"""systemd gives every system service this `PATH`, whatever root's is."""
 
 
 class Step(NamedTuple):
@@ -44,6 +50,7 @@ class Installation:
     options: Sequence[str] = ()
     disable_etcd: bool = False
     program: Path = _PROGRAM
+    interpreter: Path = Path(sys.executable)
 
     def plan(self) -> list[Step]:
         """Return the missing steps, and change nothing. Raises `ConfigurationError` or `OSError`."""
@@ -61,18 +68,38 @@ class Installation:
         if not Path("/run/systemd/system").is_dir():
             start = shlex.join([str(self.program), "node", "--dir", str(DATA), "--join", str(self.join), *self.options])
             raise ConfigurationError(f"systemd does not run here, so there is nothing to install: run `{start}`")
-        if not self.program.is_file() or any(self.program.resolve().is_relative_to(each) for each in _HIDDEN):
-            raise ConfigurationError(
-                f"the service could not run {self.program}: install the package in a virtual environment outside the "
-                "home and temporary directories, such as /opt/bookkeeper"
-            )
-        if shutil.which("etcd") is None:
-            raise ConfigurationError("etcd is not installed: install version 3.4 or later, on Debian as etcd-server")
+        self._check_programs()
+        self._check_settings_files()
         if JOIN.exists() and ((old := JoinFile.read(JOIN)).cluster, old.host) != (new.cluster, new.host):
             raise ConfigurationError(
                 f"this machine is installed as {old.host}, and {self.join} belongs to another machine or cluster. If "
                 f"that installation was a mistake, run `systemctl stop {UNIT}`, delete {JOIN}, and repeat this command"
             )
+
+    def _check_programs(self) -> None:
+        """The command is a script, which also needs its interpreter, the standard library and this package."""
+        for path in self.program, self.interpreter, Path(os.__file__), Path(__file__):
+            if obstacle := _obstacle(path):
+                raise ConfigurationError(
+                    f"the service could not run {self.program}, because {obstacle}: install the package in a virtual "
+                    "environment such as /opt/bookkeeper, with a Python outside the home and temporary directories"
+                )
+        if found := shutil.which("etcd", path=_SERVICE_PATH):
+            if obstacle := _obstacle(Path(found)):
+                raise ConfigurationError(f"the service could not run {found}, because {obstacle}: copy etcd there")
+        elif found := shutil.which("etcd"):
+            raise ConfigurationError(f"{found} is not on the PATH of systemd's services: copy it to /usr/local/bin")
+        else:
+            raise ConfigurationError("etcd is not installed: install version 3.4 or later, on Debian as etcd-server")
+
+    def _check_settings_files(self) -> None:
+        for path in _settings_files(self.options):
+            obstacle = _obstacle(path) if path.is_absolute() else "its path is relative"
+            if obstacle:
+                raise ConfigurationError(
+                    f"the service could not read --conf {path}, because {obstacle}: put the file into {SETTINGS}, "
+                    "and pass its full path"
+                )
 
     def _etcd(self) -> Iterator[Step]:
         if _succeeds("systemctl", "is-enabled", "etcd") or _succeeds("systemctl", "is-active", "etcd"):
@@ -120,6 +147,47 @@ class Installation:
         write_secret(partial_copy := JOIN.with_suffix(".new"), self.join.read_bytes())
         shutil.chown(partial_copy, USER, USER)
         partial_copy.replace(JOIN)
+
+
+def _settings_files(options: Sequence[str]) -> Iterator[Path]:
+    """Yield the values of the node's option `--conf`, in each of its spellings."""
+    for previous, word in pairwise(["", *options]):
+        if previous in ("--conf", "-c"):
+            yield Path(word)
+        elif attached := re.fullmatch("(?:--conf=|-c)(.+)", word):
+            yield Path(attached[1])
+
+
+def _obstacle(path: Path) -> str | None:
+    """Return why the service could not read a file that root can, or None."""
+    if not path.is_file():
+        return f"{path} is not a file"
+    target = path.resolve()
+    for each in path, target:
+        if hidden := next(filter(each.is_relative_to, _HIDDEN), None):
+            return f"its unit hides {hidden}, which has {each}"
+    for each in target, *target.parents, *path.parents:
+        if not _is_accessible(each):
+            return f"the user {USER} may not read {each}"
+    return None
+
+
+def _is_accessible(path: Path) -> bool:
+    """Whether the service's user, who may not exist yet, can read a file or enter a directory once it is installed."""
+    try:
+        user = pwd.getpwnam(USER)
+    except KeyError:
+        user = None
+    for own in SETTINGS, DATA:
+        if path.is_relative_to(own) and (user is None or own.stat().st_uid != user.pw_uid):
+            return True  # the installation gives it to the user
+    status = path.stat()
+    needed = stat.S_IXOTH if path.is_dir() else stat.S_IROTH
+    if user is not None and status.st_uid == user.pw_uid:
+        needed <<= 6
+    elif user is not None and status.st_gid in os.getgrouplist(USER, user.pw_gid):
+        needed <<= 3
+    return bool(status.st_mode & needed)
 
 
 def _write(path: Path, text: str) -> None:
