@@ -228,6 +228,8 @@ async def test_long_work_is_taken_and_done(api: Served, caplog: pytest.LogCaptur
         return "is not shutdown yet" in caplog.text and "recovery of gone:3181 finished" in caplog.text
 
     await until(said, "both have ended")
+    several = await api.put(f"{root}/bookie", '{"bookie_src": ["a:1", "b:1"]}')
+    assert (several.status, "one request for each" in several.text) == (400, True)
     for path, wrong in (("bookie", "{}"), ("bookie", '{"bookie_dest": []}'), ("bookie", ""), ("decommission", "{}")):
         assert (await api.put(f"{root}/{path}", wrong)).status in (400, 404)
     assert (await api.put(f"{root}/bookie", '{"bookie_src": []}')).text == "Not found method. Should be PUT method"

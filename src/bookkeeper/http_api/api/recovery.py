@@ -120,7 +120,7 @@ class RecoveryEndpoints:
             return NOT_PUT
         source = sources[0]
         if len(sources) > 1:
-            log.warning("recovering only %s: as in Java, the other ids in bookie_src are ignored", source)
+            return text("bookie_src names several bookies: send one request for each", 400)
         return self._begin(
             f"recovery of {source}", lambda: self._recover(source, delete), "Success send recovery request command."
         )
