@@ -48,6 +48,8 @@ _JAVA_SETTINGS = {
     "httpServerClass": "org.apache.bookkeeper.http.vertx.VertxHttpServer",
     "maxPendingAddRequestsPerThread": 100_000,  # with the default, a bookie that lags for a moment rejects adds
 }
+_OUR_SETTINGS = {"autoRecoveryDaemonEnabled": "false", "metadataBackupIntervalSec": 0}
+"""Java does neither by default, and the benchmarks of repair start autorecovery themselves."""
 _DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
@@ -217,7 +219,7 @@ class Bookie:
             "allowLoopback": "true",
             "httpServerHost": "127.0.0.1",
             "httpServerPort": self.http_port,
-            **(_JAVA_SETTINGS if system.java else {}),
+            **(_JAVA_SETTINGS if system.java else _OUR_SETTINGS),
             **settings,
         }
         self.module = "bookkeeper"

@@ -394,8 +394,8 @@ class ServerConfiguration(StoreSettings):
     """Host name or address published to clients. Default: the address of `listeningInterface`, else of the host
     name."""
     listeningInterface: str | None = None
-    """Network interface, such as `eth0`. If set, the bookie listens only on the address it publishes; otherwise on all
-    IPv4 and IPv6 addresses."""
+    """Network interface, such as `eth0`. If it is set, or if the published address is a loopback address, the bookie
+    listens only on that address; otherwise on all IPv4 and IPv6 addresses."""
     useHostNameAsBookieID: bool = False
     """Publish the host name instead of the IP address, unless `advertisedAddress` is set."""
     useShortHostName: bool = False
@@ -478,9 +478,10 @@ class ServerConfiguration(StoreSettings):
 
     # disks and data integrity
     journalDirectories: StringList = Field(default_factory=lambda: ["/tmp/bk-txn"])
-    """Directories for journals, one journal each. `journalDirectory` is the deprecated name."""
+    """Directories for journals, one journal each. A bookie does not start unless this is set. `journalDirectory` is the
+    deprecated name."""
     ledgerDirectories: StringList = Field(default_factory=lambda: ["/tmp/bk-data"])
-    """Directories for entry logs."""
+    """Directories for entry logs. A bookie does not start unless this is set."""
     indexDirectories: StringList | None = None
     """Directories for indexes, one per ledger directory. Default: the ledger directories."""
     allowStorageExpansion: bool = False
@@ -514,12 +515,16 @@ class ServerConfiguration(StoreSettings):
     """Keep the read-only status across restarts."""
     localConsistencyCheckOnStartup: bool = False
     """Verify all entries in the background after startup."""
-    localScrubInterval: int = 0
-    """Seconds between scrubber runs, with 50% jitter; 0 disables them."""
-    localScrubRateLimit: float = Field(60, ge=0)
-    """Entries that the scrubber verifies per second; 0 is unlimited."""
-    localScrubRateByBytes: int = Field(0, ge=0)
-    """Bytes that the scrubber reads per second; 0 is unlimited. Not a Java key."""
+    localScrubInterval: int = 604800
+    """Seconds between scrubber runs, with 50% jitter; 0 disables them, which is Java's default."""
+    localScrubRateLimit: float = Field(5000, ge=0)
+    """Entries that the scrubber verifies per second; 0 is unlimited. Java's default is 60."""
+    localScrubRateByBytes: int = Field(8 << 20, ge=0)
+    """Bytes that the scrubber reads per second; 0 is unlimited. The default reads 20 TB a month. Not a Java key."""
+    metadataBackupIntervalSec: float = Field(300, ge=0)
+    """Seconds between the metadata backups that a bookie writes to `metadata-backups` in its first ledger directory,
+    unless three other machines take backups; 0 disables them, and is the default with Pulsar's `metadata-store:`
+    address. Not a Java key."""
     localRepairQueueSize: int = Field(10_000, ge=0)
     """Maximum damaged entries queued for repair from other bookies; 0 only reports damage. Not a Java key."""
     sanityCheckMetricsEnabled: bool = False
@@ -693,6 +698,9 @@ class ServerConfiguration(StoreSettings):
     """Measure a log's live fraction against `logSizeLimit`, so that small logs are merged."""
 
     # security
+    allowUnauthenticatedAccess: bool = False
+    """Let servers listen beyond loopback without authentication, so that anyone who reaches them can read and delete
+    all data. It applies to bookies, HTTP servers, brokers and consoles, and turns no protection off. Not a Java key."""
     bookieAuthProviderFactoryClass: str | None = None
     """Authentication provider for incoming connections: `SASLBookieAuthProviderFactory` or `BookieAuthZFactory`, with
     or without the Java package, or your own `module:Class`."""
@@ -702,8 +710,9 @@ class ServerConfiguration(StoreSettings):
     """JAAS section with the bookie's users or keytab."""
     saslJaasClientAllowedIds: str = ".*bookkeeper.*"
     """Regular expression that a SASL user name or Kerberos principal must match in full."""
-    tlsRequired: bool = False
-    """Refuse plaintext clients. Otherwise TLS and its client certificates are optional, as in Java. Not a Java key."""
+    tlsRequired: bool | None = None
+    """Refuse plaintext clients. Default: if TLS is configured. With false, TLS and its client certificates are
+    optional, as in Java. Not a Java key."""
     handshakeTimeoutMs: int = Field(10000, gt=0)
     """Close a connection that has not completed TLS and authentication within this time. Not a Java key."""
     maxPendingHandshakes: int = Field(512, gt=0)
@@ -715,7 +724,8 @@ class ServerConfiguration(StoreSettings):
     prometheusStatsHttpEnable: bool = True
     """If false, do not start the standalone Prometheus endpoint."""
     prometheusStatsHttpAddress: str = "0.0.0.0"
-    """Listen address of that endpoint."""
+    """Listen address of that endpoint, with the same default as `httpServerHost`. Beyond loopback, the tokens and TLS
+    settings of the HTTP API apply."""
     prometheusStatsHttpPort: int = Field(8000, ge=0, le=65535)
     """Port of that endpoint."""
     prometheusStatsLatencyRolloverSeconds: int = Field(60, gt=0)
@@ -727,7 +737,8 @@ class ServerConfiguration(StoreSettings):
     httpServerPort: int = Field(8080, ge=0, le=65535)
     """Port of the HTTP server."""
     httpServerHost: str = "0.0.0.0"
-    """Listen address of the HTTP server; `0.0.0.0` is all IPv4 and IPv6 addresses."""
+    """Listen address of the HTTP server; `0.0.0.0` is all IPv4 and IPv6 addresses. If the bookie listens on a loopback
+    address, that is the default."""
     httpServerAllowedHosts: str = ""
     """Comma-separated host names that browsers may use to reach the HTTP API, besides IP addresses, localhost and the
     names of this host; `*` allows all. Not a Java key."""
@@ -756,8 +767,9 @@ class ServerConfiguration(StoreSettings):
     Java key."""
 
     # autorecovery
-    autoRecoveryDaemonEnabled: bool = False
-    """Run autorecovery in the bookie's process."""
+    autoRecoveryDaemonEnabled: bool | None = None
+    """Run autorecovery in the bookie's process. Default: unless Java's autorecovery runs, or the address is Pulsar's
+    `metadata-store:`. Java's default is false."""
     auditorPeriodicCheckInterval: int = 604800
     """Seconds between checks that read sample entries of all ledgers; 0 disables them."""
     auditorPeriodicBookieCheckInterval: int = 86400

@@ -47,7 +47,7 @@ def implied_settings(given: Mapping[str, Any]) -> dict[str, Any]:
         "tlsTrustStoreType": "PEM",
         "tlsTrustStore": ca,
         "tlsCertFilesRefreshDurationSeconds": 1,
-        "prometheusStatsHttpAddress": "127.0.0.1",  # that endpoint has no TLS
+        "prometheusStatsHttpAddress": "127.0.0.1",
     }
     https = {"httpServerTrustStorePath": ca, "httpServerCertificatePath": certificate, "httpServerKeyStorePath": key}
     for switch, files in {

@@ -7,7 +7,8 @@ import subprocess
 import confluent_kafka as ck
 import pytest
 
-from bookkeeper.broker import BrokerConfiguration
+import bookkeeper
+from bookkeeper.broker import Broker, BrokerConfiguration
 from bookkeeper.broker.principals import MappingRules
 from bookkeeper.errors import ConfigurationError
 from bookkeeper.testing import EmbeddedCluster
@@ -66,11 +67,17 @@ def test_a_command_that_would_not_do_what_it_says_is_refused(tmp_path, words, pr
     assert problem in command(f"sqlite://{tmp_path}/none.db", "acl", *words.split(), code=2)
 
 
-def test_a_broker_that_does_not_enforce_the_acls_is_reported():
+async def test_a_broker_without_an_authorizer_is_reported_beside_one_with_it():
+    config = BrokerConfiguration.from_mapping(ON | {"listeners": "PLAINTEXT://127.0.0.1:0"})
     with EmbeddedCluster(1, brokers=1) as cluster:
-        assert "acls-not-enforced" not in findings(cluster.uri)
-        assert cluster.bootstrap_servers in acl(cluster, "add --principal User:a --operation Read --topic t")
-        assert cluster.bootstrap_servers in findings(cluster.uri)["acls-not-enforced"][1]
+        assert "acls-not-enforced" not in await asyncio.to_thread(findings, cluster.uri)
+        async with (
+            bookkeeper.connect(cluster.uri) as client,
+            bookkeeper.open_namespace("/streams", client=client) as namespace,
+            Broker(namespace, config),
+        ):
+            found = await asyncio.to_thread(findings, cluster.uri)
+            assert cluster.bootstrap_servers in found["acls-not-enforced"][1]
 
 
 def test_the_principal_is_the_sasl_user_or_else_the_certificate(tmp_path):

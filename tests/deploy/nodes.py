@@ -36,7 +36,7 @@ def etcd_command(name):
 def node_command(name):
     return f"""
         bookkeeper node --uri {URI} --dir {NODE_DIRECTORY} --address {name} --init
-        --broker --set broker.listeners=PLAINTEXT://{name}:9092""".split()
+        --set allowUnauthenticatedAccess=true --broker --set broker.listeners=PLAINTEXT://{name}:9092""".split()
 
 
 class Cluster:

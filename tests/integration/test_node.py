@@ -269,23 +269,16 @@ async def test_an_ignored_security_setting_stops_a_new_cluster(tmp_path):
 
 
 @pytest.mark.long
-async def test_an_existing_cluster_starts_without_an_ignored_security_setting_and_reports_it(tmp_path):
-    node = Node(tmp_path / "a", "--broker", "--set", f"broker.listeners=PLAINTEXT://127.0.0.1:{free_port()}")
-    setting, conf = "authorizer.class.name=StandardAuthorizer", node.directory / "conf" / "node.conf"
+async def test_an_ignored_security_setting_stops_an_existing_cluster_too(tmp_path):
+    node = Node(tmp_path, "--broker", "--set", f"broker.listeners=PLAINTEXT://127.0.0.1:{free_port()}")
+    setting = "authorizer.class.name=StandardAuthorizer"
     async with node.ready("--init", "--bookies", 3):
         pass
-    async with node.ready("--set", setting):
-        assert "broker_acls" not in node.get("/metrics")[1]
-        for command in (("doctor",), ("config", "check")):
-            result = await run(*command, "--conf", conf)
-            assert (result.code, "broker.authorizer.class.name" in result.out + result.err) == (1, True)
+    code, error = await node.refusal("--set", setting)
+    assert (code, "write broker.authorizer.class.name" in error) == (1, True)
     async with node.ready("--set", f"broker.{setting}"):
         assert "broker_acls" in node.get("/metrics")[1]
-        assert "security-settings-ignored" not in (await run("doctor", "--json", "--conf", conf)).out
-        assert (await run("config", "check", "--conf", conf)).code == 0
-        added = Node(tmp_path / "b", "--uri", f"sqlite://{node.directory}/meta.db", "--bookies", 1)
-        async with added.ready("--set", "tlsRequierd=true"):
-            assert "write tlsRequired" in (await run("doctor", "--json", "--conf", conf)).out
+        assert (await run("config", "check", "--conf", node.directory / "conf" / "node.conf")).code == 0
 
 
 @pytest.mark.slow

@@ -150,7 +150,7 @@ async def test_a_writer_uses_all_data_and_a_reader_every_tool(tmp_path, caplog):
 
 
 @pytest.mark.long
-async def test_a_taken_gateway_port_and_tokens_are_reported(tmp_path):
+async def test_a_taken_gateway_port_is_reported_and_a_token_alone_admits_nobody(tmp_path):
     (token := tmp_path / "read.token").write_text("0123456789abcdef")
     settings = (
         f"httpServerReadOnlyTokenPath={token}",
@@ -160,8 +160,10 @@ async def test_a_taken_gateway_port_and_tokens_are_reported(tmp_path):
     async with joined_cluster(tmp_path, 1, start=False) as cluster:
         (machine,), port = cluster.machines, cluster.etcd_port + 2
 
-        def page(path):
+        def page(path, *, has_certificate=True):
             context = ssl.create_default_context(cafile=machine.directory / "certs/ca.crt")
+            if has_certificate:
+                context.load_cert_chain(machine.directory / "certs/tls.crt", machine.directory / "certs/tls.key")
             browser = urllib.request.build_opener(urllib.request.HTTPSHandler(context=context))
             browser.addheaders = [("authorization", f"Bearer {token.read_text()}")]
             return fetch(browser, f"https://127.0.0.1:{machine.status_port}{path}")
@@ -175,8 +177,8 @@ async def test_a_taken_gateway_port_and_tokens_are_reported(tmp_path):
             assert b'gateway_up{process="node"} 0' in page("/metrics")[1]
             _, found = await findings(cluster, "--conf", machine.conf)
             assert f"{machine.host}:{port}" in found["gateway-down"]
-            assert machine.host in found["http-tokens"]
+            assert page("/metrics", has_certificate=False)[0] == 403
         await until(lambda: page("/ready") == (200, b"OK\n"), "the gateway to take its port", interval=0.5)
         await machine.stop()
         await cluster.start(machine)
-        assert not {"gateway-down", "http-tokens"} & (await findings(cluster, "--conf", machine.conf))[1].keys()
+        assert "gateway-down" not in (await findings(cluster, "--conf", machine.conf))[1]

@@ -23,7 +23,7 @@ from tests.support.tables import has_rows, job_command, rows
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3000)]
 
-RELEASES = {"0.5.0": "d37b58f7", "0.6.0": "163ea8e2"}
+RELEASES = {"0.5.0": "d37b58f7", "0.6.0": "163ea8e2", "0.7.0": "ae37a9b8"}
 SPANNING = "t-spanning"
 TABLES = {"all": {"format": "delta"}, "latest": {"format": "iceberg", "mode": "latest", "updates": "merge-on-read"}}
 

@@ -41,7 +41,8 @@ async def start_brokers(s):
     brokers = {}
     for name in BOOKIES:
         namespace = await namespace_on(s, host := f"broker-{name}", machineId=name)
-        config = BrokerConfiguration.from_mapping({"listeners": f"PLAINTEXT://{host}:9092", **SETTINGS})
+        listener = {"listeners": f"PLAINTEXT://{host}:9092", "allowUnauthenticatedAccess": True}
+        config = BrokerConfiguration.from_mapping({**listener, **SETTINGS})
         brokers[name] = Broker(namespace, config)
         await s.on(host, brokers[name].start())
     await s.on(host, namespace.topics.create("t", 6))

@@ -39,6 +39,7 @@ def bookie_config(directory: Path, **settings: Any) -> ServerConfiguration:
         "allowEphemeralPorts": True,
         "advertisedAddress": "127.0.0.1",
         "allowLoopback": True,
+        "httpServerHost": "127.0.0.1",
         "journalDirectories": [str(directory / "journal")],
         "ledgerDirectories": [str(directory / "ledgers")],
         "journalPreAllocSizeMB": 1,

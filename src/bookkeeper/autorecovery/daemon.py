@@ -32,6 +32,11 @@ log = logging.getLogger(__name__)
 SESSION_RECORD_SECONDS = 5.0
 
 
+def session_owner(own: BookieId) -> str:
+    """Return the name under which an autorecovery process publishes its session record."""
+    return f"autorecovery {own}"
+
+
 class AutoRecovery:
     """The auditor candidate and replication worker of one process. The caller owns the open `driver` and `client`."""
 
@@ -105,7 +110,7 @@ class AutoRecovery:
         def state() -> bytes:
             return b"%d %d" % (self.worker.lock_changes + self._relief.lock_changes, self._vote_changes)
 
-        record = SessionRecord(self._driver, f"autorecovery {self._own}", state, SESSION_RECORD_SECONDS)
+        record = SessionRecord(self._driver, session_owner(self._own), state, SESSION_RECORD_SECONDS)
         tasks = TaskScope(self._runtime, "autorecovery session")
         try:
             work = [tasks.spawn(self.run(), name="autorecovery"), tasks.spawn(record.keep(), name="session record")]

@@ -13,11 +13,12 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from ..config import StringList
 from ..errors import ConfigurationError
+from ..security.exposure import ALLOW_UNAUTHENTICATED, refuse_if_open
 from ..security.tls import TlsOptions
-from ..settings.security import BROKER_PREFIX, intended_key
+from ..settings.security import BROKER_PREFIX, concerns_security, intended_key
 from ..tls_files import TlsFiles
 from ..topics.catalog import MAX_REPLICAS
-from .principals import MappingRules
+from .principals import ANONYMOUS, MappingRules
 
 log = logging.getLogger(__name__)
 
@@ -80,7 +81,11 @@ class BrokerConfiguration(BaseModel):
     node_id: int | None = Field(None, ge=0, le=9999)
     """The broker's id. Default: the id that its address had before, else an unused one."""
     metrics_address: str = Field("", pattern=r"^.*:[0-9]{1,5}$")
-    """`HOST:PORT` at which to serve `/metrics` and `/ready`, without TLS or authentication."""
+    """`HOST:PORT` at which to serve `/metrics`, `/ready` and `/heartbeat`. Beyond loopback, the tokens and TLS settings
+    of the bookies' HTTP API apply."""
+    allow_unauthenticated_access: bool = Field(False, alias=ALLOW_UNAUTHENTICATED)
+    """Let listeners and `metrics.address` serve other machines without authentication. Default: the setting of the same
+    name in the file of `--conf`."""
 
     auto_create_topics_enable: bool = True
     """Create a topic on first use."""
@@ -175,7 +180,7 @@ class BrokerConfiguration(BaseModel):
     line. A name in it overrides the stored user, and is not listed."""
 
     authorizer_class_name: str | None = None
-    """`StandardAuthorizer` turns ACLs on."""
+    """`StandardAuthorizer` turns ACLs on. Without it, a broker does not serve a namespace that has ACLs."""
     super_users: str = ""
     """Principals that may do everything, as `User:NAME;User:NAME`. Without ACLs, only they may change users."""
     allow_everyone_if_no_acl_found: bool = False
@@ -191,10 +196,11 @@ class BrokerConfiguration(BaseModel):
         An unknown key causes a warning, or an error if it concerns security. `certs_dir` supplies the default key store
         and trust store of TLS listeners.
         """
-        known = [name.replace("_", ".") for name in cls.model_fields]
+        known = [field.alias or name for name, field in cls.model_fields.items()]
         for key in values.keys() - {*known, "ssl.keystore.type", "ssl.truststore.type"}:  # the type is detected
             hint = _hint(key, known)
-            if _SECURITY_KEY.search(key):
+            is_misspelled = concerns_security(f"{key} {intended_key(key)}", str(values[key]))
+            if _SECURITY_KEY.search(key) or is_misspelled:
                 raise ConfigurationError(f"the security setting {key} is not supported{hint or ': remove it'}")
             log.warning("unknown broker setting %s is ignored%s", key, hint)
         try:
@@ -246,6 +252,21 @@ class BrokerConfiguration(BaseModel):
             if not principal.startswith("User:") or re.search(r",\s*User:", principal):
                 raise ConfigurationError(f"super.users: {principal!r} is invalid: expected User:NAME;User:NAME")
         MappingRules(self.ssl_principal_mapping_rules)
+
+    def check_listeners(self) -> None:
+        """Raise `ConfigurationError` for a listener that would serve other machines without authentication."""
+        is_super_user = f"User:{ANONYMOUS}" in self.super_principals()
+        has_exemption = is_super_user or self.allow_everyone_if_no_acl_found
+        restricts_anonymous = self.authorizer_class_name is not None and not has_exemption
+        for listener in self.bound():
+            authenticates = listener.sasl or (listener.tls and self.ssl_client_auth == "required")
+            refuse_if_open(
+                f"the broker's listener {listener.name}",
+                listener.host,
+                is_protected=authenticates or restricts_anonymous,
+                is_allowed=self.allow_unauthenticated_access,
+                remedy="use SASL_SSL (docs/deployments/secure-broker.md)",
+            )
 
     def super_principals(self) -> set[str]:
         """Return the principals in `super.users`. Semicolons separate them, as certificate subjects contain commas."""

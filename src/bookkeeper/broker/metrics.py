@@ -1,31 +1,49 @@
-"""The broker's HTTP endpoints: `/metrics` for Prometheus, and `/ready` for probes."""
+"""The broker's HTTP endpoints: `/metrics` for Prometheus, and `/ready` and `/heartbeat` for probes."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager
 
+from ..config import ServerConfiguration
 from ..http_api.metrics.exposition import Exposition, Windows
 from ..http_api.metrics.page import METRICS
 from ..http_api.metrics.process import process_metrics
+from ..http_api.supervised import serve_supervisor
+from ..runtime import Runtime
 from ..runtime.steps import SMALL_STEP, one_by_one
 from ..security.tls import expiries
 from ..topics.members import Endpoint
 from ..topics.topic import OFFSETS_TOPIC
-from ..web.messages import Reply, Request, text
-from ..web.routes import Routes
+from ..web.messages import Handler, Reply, Request, text
+from ..web.security import metrics_server
 from ..web.server import AdminServer
+from .config import BrokerConfiguration
 from .errors import StartConflictError
 from .server import Broker
 
 QUANTILE_WINDOW_SECONDS = 60.0
 
 
+def http_server(
+    runtime: Runtime, config: BrokerConfiguration, settings: ServerConfiguration, handlers: Mapping[str, Handler]
+) -> AdminServer:
+    """Return the server for `metrics.address`, with the tokens and TLS of `settings`. Raises `ConfigurationError`."""
+    settings = settings.model_copy(update={"allowUnauthenticatedAccess": config.allow_unauthenticated_access})
+    host = _address(config).host
+    return metrics_server(runtime, settings, host, handlers, {"/ready", "/heartbeat"}, host_setting="metrics.address")
+
+
+def _address(config: BrokerConfiguration) -> Endpoint:
+    host, _, port = config.metrics_address.rpartition(":")
+    return Endpoint(host.strip("[]"), int(port))
+
+
 @asynccontextmanager
-async def serve_metrics(broker: Broker) -> AsyncIterator[Endpoint]:
-    """Serve `/metrics` and `/ready` over HTTP, and yield the server's address. Raises `ConfigurationError`."""
-    runtime, address = broker.runtime, broker.config.metrics_address
+async def serve_metrics(broker: Broker, settings: ServerConfiguration | None = None) -> AsyncIterator[Endpoint]:
+    """Serve the metrics and probes, and yield the server's address. Raises `ConfigurationError`."""
+    runtime = broker.runtime
     windows, started_ms = Windows(runtime.now, QUANTILE_WINDOW_SECONDS), runtime.wall_ms()
 
     async def metrics(_request: Request) -> Reply:
@@ -38,16 +56,20 @@ async def serve_metrics(broker: Broker) -> AsyncIterator[Endpoint]:
         is_well = broker.cluster.active or broker.cluster.demoted  # its machine's bookies must stay in service
         return text("OK") if is_well else text("the broker is not registered", 503)
 
-    host, _, port = address.rpartition(":")
-    server = AdminServer(runtime, Routes({"/metrics": metrics, "/ready": ready}))
-    try:
+    async def heartbeat(_request: Request) -> Reply:
+        return text("OK")
+
+    handlers = {"/metrics": metrics, "/ready": ready, "/heartbeat": heartbeat}
+    server = http_server(runtime, broker.config, settings or ServerConfiguration(), handlers)
+    address = _address(broker.config)
+    async with AsyncExitStack() as held:
+        held.push_async_callback(server.close)
+        serve_supervisor(runtime, handlers, held)
         try:
-            await server.start(host.strip("[]"), int(port), "change metrics.address")
+            await server.start(address.host, address.port, "change metrics.address")
         except OSError as error:
             raise StartConflictError(error.strerror) from error
-        yield Endpoint(host.strip("[]"), server.port)
-    finally:
-        await server.close()
+        yield Endpoint(address.host, server.port)
 
 
 async def broker_metrics(broker: Broker, out: Exposition) -> None:

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import logging
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from functools import partial
 from types import TracebackType
 from typing import Self
 
 from .. import Namespace
 from ..runtime import TaskScope
+from ..security.exposure import ALL_INTERFACES
 from ..security.tls import TlsContext
 from ..topics.members import Endpoint
 from ..topics.transactions.following import NoticeFollower
@@ -39,7 +39,7 @@ from .partitions.cleaner import Cleaner
 from .partitions.log import ArchiveCursors
 from .partitions.partition import Partitions, Shared
 from .partitions.retention import Retention
-from .principals import ANONYMOUS, MappingRules
+from .principals import MappingRules
 from .stats import Traffic
 
 log = logging.getLogger(__name__)
@@ -125,7 +125,9 @@ class Broker:
         await self.stop()
 
     async def start(self) -> None:
-        """Listen and join the cluster. Raises `ConfigurationError` and the errors of the metadata store."""
+        """Listen and join the cluster. Raises the errors of the metadata store, and `ConfigurationError`, also if the
+        broker would serve other machines without authentication, or would ignore the namespace's ACLs."""
+        self.config.check_listeners()
         try:
             self._gate.stops_readers = True
             await self._gate.check()
@@ -141,8 +143,7 @@ class Broker:
         except BaseException:
             await self.stop()
             raise
-        if self.authorizer.enabled:
-            self.service.tasks.spawn(repeat("watching the ACLs", self.authorizer.follow, 0.01), name="ACLs")
+        self.service.tasks.spawn(repeat("watching the ACLs", self.authorizer.follow, 0.01), name="ACLs")
         if self.service.users:
             self.service.tasks.spawn(repeat("watching the users", self._stored_users.follow, 0.01), name="users")
         self.service.tasks.spawn(repeat("following a restore", self._follow_restore, 1.0), name="restore")
@@ -186,7 +187,7 @@ class Broker:
             self.service.awaits_revocations = False
 
     async def _listen(self, listener: Listener) -> None:
-        wildcard = listener.host in ("", "0.0.0.0", "::")
+        wildcard = listener.host in ALL_INTERFACES
         try:
             factory = partial(Connection, self.service, listener)
             socket = await self.runtime.network.listen(None if wildcard else listener.host, listener.port, factory)
@@ -200,15 +201,6 @@ class Broker:
         self.endpoints[listener.name] = Endpoint(
             advertised.host or self.runtime.hostname(), advertised.port or socket.port
         )
-        authenticates = listener.sasl or (listener.tls and self.config.ssl_client_auth == "required")
-        if not (authenticates or self._restricts_anonymous()) and not _is_loopback(listener.host):
-            log.warning(
-                "listener %s has no authentication: anyone who reaches it can read and delete topics", listener.name
-            )
-
-    def _restricts_anonymous(self) -> bool:
-        is_super_user = f"User:{ANONYMOUS}" in self.authorizer.super_users
-        return self.authorizer.enabled and not (is_super_user or self.config.allow_everyone_if_no_acl_found)
 
     def _cluster_changed(self) -> None:
         self.partitions.cluster_changed()
@@ -238,9 +230,3 @@ def _handlers(*apis: object) -> dict[str, Handler]:
     return {
         name: getattr(each, snake_case(name)) for name in VERSIONS for each in apis if hasattr(each, snake_case(name))
     }
-
-
-def _is_loopback(host: str) -> bool:
-    with suppress(ValueError):
-        return ipaddress.ip_address(host).is_loopback
-    return host == "localhost"

@@ -6,17 +6,20 @@ import contextlib
 import logging
 import os
 import signal
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from .. import Namespace
+from ..config import ServerConfiguration
 from ..errors import ConfigurationError
 from ..processes import notification
-from ..properties import Properties, read_text
 from ..runtime import Runtime
-from .logs import LogFormat, LogFormatOption, LogLevel, LogLevelOption, log_ignored_security, log_to_stderr
+from ..runtime.tasks import first_completed
+from ..types import is_loopback
+from .logs import LogFormat, LogFormatOption, LogLevel, LogLevelOption, log_to_stderr
 from .output import EXIT_ERROR, EXIT_USAGE, failing_on, print_line, print_ready
 from .session import stoppable
 from .stream.common import NamespaceOptions
@@ -47,43 +50,51 @@ def broker(
 
     The broker keeps no local state. Start several on the same namespace to share its partitions and to fail over. It
     listens on loopback unless the setting listeners says otherwise, and is ready when it prints bootstrap.servers.
+    Other addresses need authentication, or the setting allowUnauthenticatedAccess=true.
     SIGTERM, SIGHUP and Ctrl-C hand its partitions over and stop it. A second signal stops it at once.
     """
     log_to_stderr(log_level, log_format)
-    log_ignored_security(where.cluster.sources.ignored_security())
+    settings = where.cluster.settings()
     with failing_on(ConfigurationError):
-        config = _settings(properties, override or [], port, where.cluster.settings().certsDir)
+        where.cluster.sources.refuse_ignored_security()
+        config = _settings(properties, override or [], port, settings)
+        config.check_listeners()  # before the store is contacted, which may be down
+    where.run(partial(_serve, config, settings), create=True)
 
-    async def serve(namespace: Namespace, runtime: Runtime) -> None:
-        from ..broker import Broker
-        from ..broker.errors import StartConflictError
 
-        logging.getLogger("kazoo").setLevel(logging.WARNING)
-        runtime.keep_freed_memory()
-        # A service manager must retry a busy port, but not invalid settings, so it needs two exit codes.
-        conflict_code = EXIT_ERROR if notification.VARIABLE in os.environ else EXIT_USAGE
-        with stoppable(signal.SIGHUP) as stop, failing_on(StartConflictError, conflict_code):
-            async with contextlib.AsyncExitStack() as stack:
-                server = Broker(namespace, config)
-                if config.metrics_address:
-                    from ..broker.metrics import serve_metrics
+async def _serve(
+    config: BrokerConfiguration, settings: ServerConfiguration, namespace: Namespace, runtime: Runtime
+) -> None:
+    from ..broker import Broker
+    from ..broker.access.authorizer import UNENFORCED
+    from ..broker.errors import StartConflictError
+    from ..broker.metrics import serve_metrics
 
-                    address = await stack.enter_async_context(serve_metrics(server))
-                    print_line(f"metrics=http://{address}/metrics")
-                await stack.enter_async_context(server)
-                runtime.settle_memory()
-                print_ready(f"bootstrap.servers={server.bootstrap_servers}")
-                await stop.requested.wait()
-
-    where.run(serve, create=True)
+    logging.getLogger("kazoo").setLevel(logging.WARNING)
+    runtime.keep_freed_memory()
+    # A service manager must retry a busy port, but not invalid settings, so it needs two exit codes.
+    conflict_code = EXIT_ERROR if notification.VARIABLE in os.environ else EXIT_USAGE
+    with stoppable(signal.SIGHUP) as stop, failing_on(StartConflictError, conflict_code):
+        async with contextlib.AsyncExitStack() as stack:
+            server = Broker(namespace, config)
+            if config.metrics_address:
+                address = await stack.enter_async_context(serve_metrics(server, settings))
+                has_tls = settings.httpServerTlsEnable and not is_loopback(address.host)
+                print_line(f"metrics={'https' if has_tls else 'http'}://{address}/metrics")
+            await stack.enter_async_context(server)
+            runtime.settle_memory()
+            print_ready(f"bootstrap.servers={server.bootstrap_servers}")
+            await first_completed([stop.requested.wait(), server.authorizer.unenforced.wait()])
+            if not stop.requested.is_set():  # leave, so that brokers with an authorizer get the partitions
+                raise ConfigurationError(UNENFORCED)
 
 
 def _settings(
-    path: Path | None, overrides: list[str], port: int | None, certs_dir: str | None = None
+    path: Path | None, overrides: list[str], port: int | None, settings: ServerConfiguration
 ) -> BrokerConfiguration:
-    from ..broker import BrokerConfiguration
+    from ..broker.startup import configure, read_properties
 
-    values = Properties(os.environ).parse(read_text(path), path).values() if path else {}
+    values = read_properties(path, os.environ) if path else {}
     for text in overrides:
         key, equals, value = text.partition("=")
         if not equals:
@@ -93,4 +104,4 @@ def _settings(
         if values.get("listeners"):
             raise ConfigurationError("pass either --port or the setting listeners")
         values["listeners"] = f"PLAINTEXT://127.0.0.1:{port}"
-    return BrokerConfiguration.from_mapping(values, certs_dir=certs_dir)
+    return configure(values, settings)

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import asdict, astuple, dataclass
+from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from ..administration import Admin, BookieState, SettingsResult
-from ..settings.report import Report, examine
+from ..node.directory import NodeDirectory
+from ..node.secure_defaults import TOKENS_NEED_PROFILE, token_only_settings
+from ..runtime import Runtime
+from ..security.exposure import ALLOW_UNAUTHENTICATED
+from ..settings.report import Report, admit_java, examine
 from .options import Commands, JsonOption, bookie_ids
 from .output import (
     EXIT_ERROR,
@@ -32,34 +37,81 @@ app = Commands("Check a bookie's settings, or change them while it runs.")
 @app.command()
 def check(
     conf: ConfOption = None,
-    java: Annotated[bool, typer.Option("--java", help="Also fail if going back to Java is unsafe.")] = False,
+    properties: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="Check the broker that has this file, instead of a bookie.")
+    ] = None,
+    java: Annotated[
+        bool, typer.Option("--java", help="Fail if going back to Java is unsafe, and otherwise let Java start.")
+    ] = False,
     defaults: Annotated[bool, typer.Option("--all", help="List the settings that have their defaults too.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Show effective settings and their sources, the engine on disk, and whether going back to Java is safe.
+    """Show effective settings and their sources, changed defaults, and whether going back to Java is safe.
 
-    Changes nothing and does not contact the cluster. Exits with 1 if the bookie would not start, or if a security
-    setting has no effect.
+    Exits with 1 if the server would not start, and names each setting to add. With a node's conf/node.conf, it also
+    checks the node's broker. It does not contact the cluster, and changes nothing, except that a successful --java
+    removes the marker that keeps Java from starting with the wrong storage engine.
     """
     loading = Report()
     with loading.step():
         sources = Sources(conf, EXIT_ERROR)
-    if sources.empty:
+    if sources.empty and properties is None:
         hint = "no settings: pass --conf, or set BOOKIE_CONF or variables BK_<key>"
         fail("; ".join([hint, *loading.warnings]), EXIT_USAGE)
-    report: Report = execute(lambda runtime: examine(runtime, sources, defaults=defaults))
+    if java and properties:
+        fail("--java concerns a bookie: omit it or --properties", EXIT_USAGE)
+
+    async def work(runtime: Runtime) -> Report:
+        if properties is None:
+            report = await examine(runtime, sources, defaults=defaults)
+        else:
+            report = Report(ignored_security=sources.ignored_security())
+        if properties is not None:
+            _check_broker(runtime, sources, properties, report)
+        elif sources.path is not None and _is_node_conf(sources):
+            _check_node(runtime, sources, NodeDirectory(runtime.files, sources.path.absolute().parent.parent), report)
+        if java and report.is_valid and report.is_safe_for_java:
+            admit_java(runtime, sources)
+        return report
+
+    report = execute(work)
     report.warnings += loading.warnings
-    safe = report.has_data and not report.errors and not report.java_obstacles
-    valid = not (report.errors or report.ignored_security)
     if as_json:
-        print_json({**asdict(report), "valid": valid, "safe_for_java": safe})
+        print_json({**asdict(report), "valid": report.is_valid, "safe_for_java": report.is_safe_for_java})
     else:
-        _print(report)
-    if not valid or (java and not safe):
+        _print(report, "broker" if properties else "node" if _is_node_conf(sources) else "bookie")
+    if not report.is_valid or (java and not report.is_safe_for_java):
         raise typer.Exit(EXIT_ERROR)
 
 
-def _print(report: Report) -> None:
+def _is_node_conf(sources: Sources) -> bool:
+    return sources.path is not None and sources.path.name == "node.conf" and sources.is_of_node
+
+
+def _check_node(runtime: Runtime, sources: Sources, directory: NodeDirectory, report: Report) -> None:
+    """Add what the settings of a node's bookies do not show."""
+    if (broker_file := directory.conf / "broker.properties").exists():
+        _check_broker(runtime, sources, broker_file, report)
+    if not directory.machine_record.exists():
+        report.changed_defaults.append(
+            "beyond loopback, --status-address and --console-address need tokens, client certificates or "
+            f"{ALLOW_UNAUTHENTICATED}=true: check the node's options, which are not in this file"
+        )
+    elif overridden := token_only_settings(sources.values):
+        report.changed_defaults.append(f"{TOKENS_NEED_PROFILE}: remove {' and '.join(overridden)}")
+
+
+def _check_broker(runtime: Runtime, sources: Sources, path: Path, report: Report) -> None:
+    with report.step():
+        from ..broker.startup import changed_defaults, check_ports, configure, read_properties
+
+        settings = sources.resolve()
+        config = configure(read_properties(path, runtime.environ()), settings)
+        report.changed_defaults += changed_defaults(config, settings)
+        check_ports(runtime, config, settings)
+
+
+def _print(report: Report, server: str) -> None:
     if report.settings:
         rows = [(key, each.value, each.source) for key, each in report.settings.items()]
         print_table(None, ("Setting", "Value", "Source"), rows)
@@ -72,19 +124,21 @@ def _print(report: Report) -> None:
         "Ignored by Java": ", ".join(report.ignored_by_java),
     }
     lines = [f"{name}: {value}" for name, value in facts.items() if value]
-    for line in (*lines, *(f"warning: {text}" for text in report.warnings)):
+    lines += [f"changed default: {text}" for text in report.changed_defaults]
+    lines += [f"warning: {text}" for text in report.warnings]
+    for line in lines:
         print_line(line)
     for text in (*report.ignored_security, *report.errors):
         print_error(text)
-    verdict = "Some security settings have no effect." if report.ignored_security else "The settings are valid."
-    lines = ["The bookie would not start." if report.errors else verdict]
+    print_line("The settings are valid." if report.is_valid else f"The {server} would not start.")
+    if server == "broker":
+        return
     if report.java_obstacles:
-        lines += ["Going back to Java is NOT safe:", *(f"  - {text}" for text in report.java_obstacles)]
+        print_line("\n".join(["Going back to Java is NOT safe:", *(f"  - {text}" for text in report.java_obstacles)]))
     elif not report.errors and not report.has_data:
-        lines.append("Going back to Java was not checked: no data found. Check the working directory and the mounts.")
+        print_line("Going back to Java was not checked: no data found. Check the working directory and the mounts.")
     elif not report.errors:
-        lines.append("Going back to Java is safe after a clean stop.")
-    print_line("\n".join(lines))
+        print_line("Going back to Java is safe after a clean stop.")
 
 
 @dataclass(frozen=True)

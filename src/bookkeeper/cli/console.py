@@ -11,13 +11,14 @@ import typer
 
 from .. import OptionError
 from ..console.service import ConsoleOptions, serve_console
+from ..errors import ConfigurationError
 from ..metadata.tree import check_path
 from ..runtime import Runtime
 from ..spark.jobs.tables.display import Display
 from ..streams.names.address import parse_namespace
 from ..types import is_loopback
 from . import output
-from .logs import log_ignored_security, log_warnings
+from .logs import log_warnings
 from .options import duration_option
 from .registry import RegistryOptions
 from .session import check_address, stoppable
@@ -55,7 +56,8 @@ def console(
     uri = cluster.address()
     cluster.client_settings()
     config = cluster.settings()
-    log_ignored_security(cluster.sources.ignored_security())
+    with output.failing_on(ConfigurationError):
+        cluster.sources.refuse_ignored_security()
     has_own_login = any(key.startswith("httpServer") for key in cluster.sources.values)
     show = _show_next if config.profileFile and is_loopback(host) and not has_own_login else None
     options = ConsoleOptions(host, port, namespace or DEFAULTS.namespaces, interval, schemas.settings(), show)

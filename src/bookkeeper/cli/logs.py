@@ -6,7 +6,6 @@ import faulthandler
 import json
 import logging
 import sys
-from collections.abc import Iterable
 from datetime import UTC, datetime
 from enum import StrEnum
 from typing import Annotated
@@ -65,11 +64,6 @@ def prepare_server_output() -> None:
     if sys.stderr is not None and sys.stderr is sys.__stderr__:
         faulthandler.register(HANG_SIGNAL, chain=True)  # the signal's default action then ends the process
     queue_output()
-
-
-def log_ignored_security(messages: Iterable[str]) -> None:
-    for message in messages:
-        logging.getLogger("bookkeeper.settings").error("a security setting has no effect: %s", message)
 
 
 def log_warnings() -> None:

@@ -107,6 +107,8 @@ def backup_command(
 
 def _keep_backups(directory: Path, cluster: ClusterOptions, interval: float, namespaces: list[str] | None) -> None:
     uri, settings = cluster.address(), cluster.settings()
+    with cli_errors():
+        cluster.sources.refuse_ignored_security()
 
     async def main(runtime: Runtime) -> None:
         check_address(uri, runtime, settings)

@@ -21,9 +21,9 @@ from ..processes.instances import MAX_INSTANCES
 from ..properties import Definition
 from ..runtime import Runtime
 from ..settings.compatibility import likely_mistakes
-from ..settings.security import BROKER_PREFIX, ignored_security_settings
+from ..settings.security import BROKER_PREFIX, ignored_security_settings, refuse_ignored
 from ..version import missing_for_bookies
-from .logs import LogFormat, LogFormatOption, LogLevel, LogLevelOption, log_ignored_security, log_to_stderr
+from .logs import LogFormat, LogFormatOption, LogLevel, LogLevelOption, log_to_stderr
 from .options import DEFAULT_NAMESPACE, NamespaceOption, duration_option, size_option
 from .output import fail, failing_on, text_of
 from .server import run_server
@@ -104,14 +104,14 @@ def node(
     if join and Path(os.environ.get("BOOKIE_CONF", "")).absolute() == directory.absolute() / "conf" / "node.conf":
         del os.environ["BOOKIE_CONF"]  # the node's own output, which the manual selects for other commands
     with failing_on(ConfigurationError, ExitCode.INVALID_CONF):
-        settings, ignored = _settings(conf, override or [], {"metadataServiceUri": uri, "advertisedAddress": address})
+        settings = _settings(conf, override or [], {"metadataServiceUri": uri, "advertisedAddress": address})
         status = _host_and_port("--status-address", status_address)
         web = _host_and_port("--console-address", console_address)
         if not MIN_QUOTA <= etcd_quota <= MAX_QUOTA:
             raise ConfigurationError(f"--etcd-quota must be between {MIN_QUOTA >> 20} MiB and {MAX_QUOTA >> 30} GiB")
     logs = ("--log-level", log_level.value, "--log-format", log_format.value)
     options = NodeOptions(settings, init, refill, bookies, broker, console, namespace, *status, *web, backup_interval)
-    options = replace(options, log_arguments=logs, hang_seconds=hang_timeout, ignored_security=ignored)
+    options = replace(options, log_arguments=logs, hang_seconds=hang_timeout)
     options = replace(options, replace_seconds=replace_after, etcd_quota=etcd_quota)
     raise typer.Exit(int(run_server(lambda runtime: _run(runtime, directory, join, options))))
 
@@ -133,9 +133,13 @@ async def _run(runtime: Runtime, path: Path, join: Path | None, options: NodeOpt
                 raise ConfigurationError(f"{directory.path} belongs to a cluster with join files: pass --join")
             plan = make_plan(runtime, directory, joined.options if joined else options)
             if options.broker:
-                from ..broker import BrokerConfiguration
+                from ..broker.startup import check_ports, configure
 
-                BrokerConfiguration.from_mapping(plan.broker_settings, certs_dir=plan.config.certsDir)
+                broker = configure(plan.broker_settings, plan.config)
+                if joined is None:
+                    check_ports(runtime, broker, plan.config)
+                else:  # its certificates may not exist yet, and they protect `metrics.address`
+                    broker.check_listeners()
             elif any(key.startswith(BROKER_PREFIX) for key in options.settings):
                 log.warning("the broker's settings have no effect without --broker")
             return await (joined.run(plan) if joined else run_node(runtime, plan))
@@ -145,10 +149,8 @@ async def _run(runtime: Runtime, path: Path, join: Path | None, options: NodeOpt
         fail(text_of(error), ExitCode.SERVER_EXCEPTION)
 
 
-def _settings(
-    conf: Path | None, overrides: list[str], options: dict[str, str | None]
-) -> tuple[dict[str, str], list[str]]:
-    """Return the user's settings as text, and a message for each security setting that has no effect.
+def _settings(conf: Path | None, overrides: list[str], options: dict[str, str | None]) -> dict[str, str]:
+    """Return the user's settings as text. Raises `ConfigurationError`, also if a security setting has no effect.
 
     Options override `--set`, which overrides variables and the file.
     """
@@ -164,12 +166,12 @@ def _settings(
     for warning in likely_mistakes(sources):
         log.warning("%s", warning)
     properties = sources.properties.overridden({key: Definition(given[key], "command line") for key in given})
-    log_ignored_security(ignored := ignored_security_settings(properties, os.environ))
+    refuse_ignored(ignored_security_settings(properties, os.environ))
     for_broker = {key: properties.value(key) for key in properties.definitions if key.startswith(BROKER_PREFIX)}
     properties.referenced |= for_broker.keys()  # so that they are not reported as unknown
     ServerConfiguration.from_properties(properties, {}, str(sources.path or "command line"))
     known = {*ServerConfiguration.known_keys(), "journalDirectory"}
-    return {key: properties.value(key) for key in properties.definitions if key in known} | for_broker, ignored
+    return {key: properties.value(key) for key in properties.definitions if key in known} | for_broker
 
 
 def _host_and_port(option: str, text: str) -> tuple[str, int]:

@@ -6,9 +6,10 @@ import asyncio
 import contextlib
 import faulthandler
 import logging
+import os
 import signal
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import Annotated, Any, NoReturn
@@ -16,28 +17,23 @@ from typing import Annotated, Any, NoReturn
 import typer
 
 from ..bookie.bookie import Bookie, ExitCode
+from ..bookie.host import engine_marker
 from ..bookie.host.identity import identify
+from ..bookie.host.validate import validate
 from ..bookie.repair.peers import Peers
+from ..bookie.storage.engines import engine_on_disk
 from ..config import ServerConfiguration
 from ..errors import BookKeeperError, ConfigurationError
 from ..metadata.uri import configured_service_uri, parse_service_uri
 from ..processes.instances import MAX_INSTANCES, run_instances
 from ..processes.output import stderr_pipe
 from ..runtime import Runtime
-from ..settings.compatibility import check_data_is_not_elsewhere, differences_from_java, likely_mistakes
-from ..settings.startup import check_clients
+from ..settings.compatibility import check_data_is_not_elsewhere, differences_from_java, has_cookie, likely_mistakes
+from ..settings.startup import check_clients, check_http, checked_for_bookie, listen_host, with_dependent_defaults
 from ..types import BookieId
 from ..version import missing_for_bookies
 from . import directory_lock
-from .logs import (
-    LogFormat,
-    LogFormatOption,
-    LogLevel,
-    LogLevelOption,
-    VerboseOption,
-    log_ignored_security,
-    log_to_stderr,
-)
+from .logs import LogFormat, LogFormatOption, LogLevel, LogLevelOption, VerboseOption, log_to_stderr
 from .options import java_option
 from .output import execute, fail, failing_on, print_notice, print_ready, text_of
 from .settings import ConfOption, Sources
@@ -130,8 +126,9 @@ def bookie(
     with _invalid_settings():
         sources.require_one_bookie()
         check_data_is_not_elsewhere(sources, config, overrides)
+        validate(config)
     if instances is None:
-        raise typer.Exit(int(run_server(lambda runtime: _serve(runtime, config, sources.ignored_security()))))
+        raise typer.Exit(int(run_server(lambda runtime: _serve(runtime, config, sources.file))))
     command = ["bookie", *(("--conf", str(conf)) if conf else ()), "--log-level", level, "--log-format", log_format]
     _run_instances(command, config, instances, overrides)
 
@@ -154,7 +151,7 @@ def _run_instances(
 
     async def run(runtime: Runtime) -> int:
         with _invalid_settings():
-            await check_clients(runtime, config)
+            await checked_for_bookie(runtime, config)
             return await run_instances(runtime, config, count, command, shared)
 
     raise typer.Exit(run_server(run))
@@ -170,12 +167,12 @@ def autorecovery(
     """Run the autorecovery service, which re-replicates the data of lost bookies.
 
     One process is elected auditor and finds lost bookies and damaged ledgers; all of them share the copying. Run it on
-    several machines, or inside bookies with autoRecoveryDaemonEnabled. It retries while the metadata store is
+    several machines, or inside bookies (autoRecoveryDaemonEnabled). It retries while the metadata store is
     unreachable. SIGTERM, SIGHUP and Ctrl-C stop it.
     """
     log_to_stderr(LogLevel.DEBUG if verbose else log_level, log_format)
     sources = Sources(conf, ExitCode.INVALID_CONF)
-    config = _settings(sources, metadataServiceUri=uri, allowLoopback=True, autoRecoveryDaemonEnabled=True)
+    config = _settings(sources, metadataServiceUri=uri, autoRecoveryDaemonEnabled=True)
     execute(lambda runtime: _recover(runtime, config))
 
 
@@ -184,8 +181,8 @@ def _settings(sources: Sources, **overrides: Any) -> ServerConfiguration:
     config = sources.load(**overrides)
     for warning in (*likely_mistakes(sources), *differences_from_java(sources)):
         log.warning("%s", warning)
-    log_ignored_security(sources.ignored_security())
     with _invalid_settings():
+        sources.refuse_ignored_security()
         parse_service_uri(configured_service_uri(config))
     return config
 
@@ -198,11 +195,13 @@ async def _recover(runtime: Runtime, config: ServerConfiguration) -> None:
     """Take part in autorecovery until asked to stop."""
     from ..autorecovery.daemon import run_autorecovery
 
+    config = with_dependent_defaults(config, await listen_host(runtime, config))
     with _invalid_settings():
+        check_http(runtime, config)
         await check_clients(runtime, config)
     stop = asyncio.Event()
     _listen_to_signals(stop)
-    own = (await identify(runtime, config)).bookie_id
+    own = (await identify(runtime, config.model_copy(update={"allowLoopback": True}))).bookie_id
     async with _http_server(runtime, config, None) as on_autorecovery:
         working = runtime.spawn(run_autorecovery(runtime, config, own, on_autorecovery), name="autorecovery")
         print_ready(f"autorecovery runs as {own}")
@@ -214,9 +213,9 @@ async def _recover(runtime: Runtime, config: ServerConfiguration) -> None:
             await working
 
 
-async def _serve(runtime: Runtime, config: ServerConfiguration, ignored_security: Sequence[str] = ()) -> ExitCode:
+async def _serve(runtime: Runtime, config: ServerConfiguration, settings_file: Mapping[str, str]) -> ExitCode:
     with _invalid_settings():
-        await check_clients(runtime, config)
+        config = await checked_for_bookie(runtime, config)
     if config.allocatorPoolingPolicy == "PooledDirect":  # reuse the large buffers of batches and responses
         runtime.keep_freed_memory()
     server = Bookie(runtime, config, open_peers=_open_peers)
@@ -224,9 +223,8 @@ async def _serve(runtime: Runtime, config: ServerConfiguration, ignored_security
     _listen_to_signals(stop)
     try:
         while True:
-            server.ignored_security = list(ignored_security)
             async with _http_server(runtime, config, server) as on_autorecovery:
-                code = await _run(runtime, server, config, on_autorecovery, stop)
+                code = await _run(runtime, server, config, settings_file, on_autorecovery, stop)
             if stop.is_set() or not server.restartable:
                 break
             log.warning("restarting in this process because of a disk")
@@ -265,12 +263,17 @@ async def _http_server(
 
 
 async def _run(
-    runtime: Runtime, server: Bookie, config: ServerConfiguration, on_autorecovery: OnAutoRecovery, stop: asyncio.Event
+    runtime: Runtime,
+    server: Bookie,
+    config: ServerConfiguration,
+    settings_file: Mapping[str, str],
+    on_autorecovery: OnAutoRecovery,
+    stop: asyncio.Event,
 ) -> ExitCode:
     """Run a bookie until it fails or is stopped, even during startup. Raises the errors of `Bookie.start`."""
     asyncio.get_running_loop().set_exception_handler(server.on_loop_error)
     requested = runtime.spawn(stop.wait(), name="asked to stop")
-    starting = runtime.spawn(_start(server, config), name="start")
+    starting = runtime.spawn(_start(runtime, server, config, settings_file), name="start")
     await asyncio.wait([requested, starting], return_when=asyncio.FIRST_COMPLETED)
     if not starting.done():
         log.info("stop requested during startup")
@@ -281,12 +284,15 @@ async def _run(
         return ExitCode.OK
     finally:
         requested.cancel()
-    print_ready(f"bookie {server.bookie_id} serves")
     recovery = _start_autorecovery(runtime, server, config, on_autorecovery)
+    backups = _start_backups(runtime, server, config)
+    print_ready(f"bookie {server.bookie_id} serves")
     ended = runtime.spawn(server.wait_stopped(), name="end")
     requested = runtime.spawn(stop.wait(), name="asked to stop")
     await asyncio.wait([ended, requested, *filter(None, [recovery])], return_when=asyncio.FIRST_COMPLETED)
     requested.cancel()
+    if backups is not None:
+        backups.cancel()  # not awaited, because its disk may hang
     if recovery is not None:
         recovery.cancel()
         await asyncio.wait([recovery])
@@ -299,21 +305,49 @@ async def _run(
     return await ended
 
 
-async def _start(server: Bookie, config: ServerConfiguration) -> None:
+async def _start(
+    runtime: Runtime, server: Bookie, config: ServerConfiguration, settings_file: Mapping[str, str]
+) -> None:
     with directory_lock.starting(config):
+        with contextlib.suppress(ConfigurationError, OSError):  # the start reports those
+            engine = engine_on_disk(runtime.files, config)
+            if engine and engine_marker.java_misreads(settings_file, engine):  # the start may be interrupted
+                engine_marker.update(runtime.files, list(filter(has_cookie, config.journalDirectories)), blocked=True)
         await server.start()
+    blocked = engine_marker.java_misreads(settings_file, server.storage.name)
+    try:
+        engine_marker.update(runtime.files, server.directories.journal, blocked=blocked)
+    except OSError as error:  # a bookie with a full or failing disk must still serve reads
+        log.error("cannot update %s: %s", engine_marker.ENGINE_MARKER, error)
 
 
 def _start_autorecovery(
     runtime: Runtime, server: Bookie, config: ServerConfiguration, on_autorecovery: OnAutoRecovery
 ) -> asyncio.Task[None] | None:
-    """Start autorecovery in the bookie's process if it is enabled."""
-    if not config.autoRecoveryDaemonEnabled:
+    """Start autorecovery in the bookie's process, unless it is turned off."""
+    if config.autoRecoveryDaemonEnabled is False:
         return None
     from ..autorecovery.daemon import run_autorecovery
+    from ..autorecovery.standby import wait_unless_java_repairs
 
-    work = run_autorecovery(runtime, config, server.bookie_id, on_autorecovery)
-    return runtime.spawn(work, name="autorecovery")
+    async def run() -> None:
+        if config.autoRecoveryDaemonEnabled is None:
+            await wait_unless_java_repairs(server.metadata)
+            log.info("starting autorecovery, because Java's does not run")
+        await run_autorecovery(runtime, config, server.bookie_id, on_autorecovery)
+
+    return runtime.spawn(run(), name="autorecovery")
+
+
+def _start_backups(runtime: Runtime, server: Bookie, config: ServerConfiguration) -> asyncio.Task[None] | None:
+    """Start the rotating metadata backups, unless they are turned off."""
+    if not config.metadataBackupIntervalSec:
+        return None
+    from ..administration.backup.standby import back_up_unless_others_do
+
+    working = [root for root in config.ledgerDirectories if root not in server.substitutes]
+    ledger_root = os.path.abspath((working or server.directories.ledger)[0])
+    return runtime.spawn(back_up_unless_others_do(runtime, config, server.metadata, ledger_root), name="backups")
 
 
 def _listen_to_signals(stop: asyncio.Event) -> None:

@@ -86,7 +86,10 @@ async def serve_console(runtime: Runtime, config: ServerConfiguration, options: 
         public["/"] = sign_in.entrance(public["/"])
         server = AdminServer(runtime, Routes({**public, **api}, [options.host], sign_in, public, loopback=True))
     else:
-        server = secured_server(runtime, config, options.host, {**public, **api}, public)
+        handlers: dict[str, Handler] = {**public, **api}
+        server = secured_server(
+            runtime, config, options.host, handlers, public, name="the console", host_setting="--host"
+        )
     async with AsyncExitStack() as held:
         for part in (monitor, streams, server):
             held.push_async_callback(part.close)

@@ -15,12 +15,10 @@ from ..autorecovery.daemon import AutoRecovery
 from ..bookie.bookie import Bookie
 from ..bookie.live_settings import LiveSettings
 from ..config import ServerConfiguration
-from ..processes.link import supervisor_link
 from ..runtime import Runtime
 from ..web.messages import Handler, Reply, Request, text
-from ..web.routes import PROBES, Routes
-from ..web.security import secured_server
-from ..web.server import AdminServer
+from ..web.routes import PROBES
+from ..web.security import metrics_server, secured_server
 from .api.access import Access
 from .api.bookies import BookieEndpoints
 from .api.collection import CollectionEndpoints
@@ -29,6 +27,7 @@ from .api.recovery import Background, RecoveryEndpoints
 from .api.settings import SettingsEndpoint
 from .api.this_bookie import NOT_READY, ThisBookieEndpoints
 from .metrics.page import Metrics
+from .supervised import serve_supervisor
 
 log = logging.getLogger(__name__)
 
@@ -58,28 +57,21 @@ async def serving(
         held.push_async_callback(metrics.close)
         if config.httpServerEnabled:
             handlers = _api(runtime, config, metrics, bookie, held)
-            _serve_supervisor(runtime, handlers, held)
+            serve_supervisor(runtime, {path: handlers[path] for path in handlers.keys() & {"/metrics", *PROBES}}, held)
             server = secured_server(runtime, config, config.httpServerHost, handlers)
             held.push_async_callback(server.close)
             metrics.tls_contexts += filter(None, [server.tls])
             await server.start(config.httpServerHost, config.httpServerPort)
         elif config.statsProviderClass and config.prometheusStatsHttpEnable:
-            server = AdminServer(runtime, Routes({"/metrics": metrics.endpoint("GET", "POST")}))
+            host = config.prometheusStatsHttpAddress
+            handlers = {"/metrics": metrics.endpoint("GET", "POST")}
+            server = metrics_server(runtime, config, host, handlers, host_setting="prometheusStatsHttpAddress")
             held.push_async_callback(server.close)
             try:
-                await server.start(config.prometheusStatsHttpAddress, config.prometheusStatsHttpPort)
+                await server.start(host, config.prometheusStatsHttpPort)
             except OSError as error:
                 log.warning("metrics are not published: %s", error.strerror)
         yield autorecovery_begins
-
-
-def _serve_supervisor(runtime: Runtime, handlers: dict[str, Handler], held: AsyncExitStack) -> None:
-    """Serve the probes and metrics without credentials on the private link of a supervised process."""
-    if link := supervisor_link():
-        paths = handlers.keys() & {"/metrics", *PROBES}
-        server = AdminServer(runtime, Routes({path: handlers[path] for path in paths}))
-        held.push_async_callback(server.close)
-        held.enter_context(link.serving(server.new_protocol))
 
 
 def _api(

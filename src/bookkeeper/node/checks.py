@@ -18,6 +18,8 @@ from ..metadata.records.store import CredentialsRefused
 from ..runtime import Runtime
 from ..runtime.waiting.backoff import Backoff, Pauses
 from ..settings.compatibility import has_cookie
+from ..settings.startup import checked_for_bookie
+from ..web.security import secured_server
 from .identity.calls import Callee
 from .identity.verdict import Reach
 from .plan import Plan, host_in, nearest_directory
@@ -63,6 +65,14 @@ async def check_address(runtime: Runtime, plan: Plan) -> str:
             f"the data in {plan.directory.path} belongs to bookies at {former}, not at {host}: {remedy}"
         )
     return host
+
+
+async def check_servers(runtime: Runtime, plan: Plan) -> None:
+    """Refuse settings that one of the node's processes would refuse, because it would restart that one forever."""
+    await checked_for_bookie(runtime, plan.config.model_copy(update={"autoRecoveryDaemonEnabled": True}))
+    if plan.options.console:
+        host = plan.options.console_host
+        secured_server(runtime, plan.config, host, {}, name="the console", host_setting="--console-address")
 
 
 async def check_is_no_copy(runtime: Runtime, plan: Plan, address: str) -> None:
@@ -135,8 +145,6 @@ async def check_is_new(runtime: Runtime, plan: Plan, address: str) -> None:
     async with connect_admin(plan.uri, config=plan.config, metadata_only=True, runtime=runtime) as admin:
         members = set(await admin.bookies.ids())
         running = {*await admin.bookies.ids(BookieState.WRITABLE), *await admin.bookies.ids(BookieState.READ_ONLY)}
-    if not members and not plan.has_data:
-        _refuse_ignored_security(plan)
     ports = itertools.count(plan.config.bookiePort)
     known = list(itertools.takewhile(members.__contains__, (f"{address}:{port}" for port in ports)))
     if taken := [bookie for bookie in known if bookie in running]:
@@ -154,12 +162,6 @@ async def check_is_new(runtime: Runtime, plan: Plan, address: str) -> None:
         )
 
 
-def _refuse_ignored_security(plan: Plan) -> None:
-    """Keep a new cluster from starting less secure than its settings say. An existing one must keep starting."""
-    if ignored := plan.options.ignored_security:
-        raise ConfigurationError(f"a new cluster does not start with ignored security settings: {'; '.join(ignored)}")
-
-
 class _NoClusterError(Exception):
     """The store responds, but does not hold the node's cluster."""
 
@@ -175,7 +177,6 @@ async def _join(runtime: Runtime, plan: Plan, expected: str | None) -> str:
     async with connect_admin(plan.uri, config=plan.config, metadata_only=True, runtime=runtime) as admin:
         found = await admin.cluster.identity()
         if not found.exists and may_create:
-            _refuse_ignored_security(plan)
             try:
                 found = await admin.cluster.create()
                 log.info("created %s", found)

@@ -26,6 +26,8 @@ PRODUCTION = {
     "localConsistencyCheckOnStartup": "true",  # or a node that restarts every few days would never scrub
     "localScrubInterval": str(7 * DAY),
     "localScrubRateLimit": "5000",
+    "autoRecoveryDaemonEnabled": "false",  # the node runs that, and the backups, in processes of their own
+    "metadataBackupIntervalSec": "0",
     "httpServerEnabled": "true",
     "httpServerHost": "127.0.0.1",
 }

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import fcntl
 import os
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -23,7 +23,7 @@ from ..errors import ConfigurationError
 from ..properties import escape
 from ..record_format import RecordFormat, Style
 from ..runtime import Files
-from ..settings.sources import NODE_HEADER, NODE_IGNORED
+from ..settings.sources import NODE_HEADER
 
 
 @dataclass(frozen=True)
@@ -92,12 +92,12 @@ class NodeDirectory:
     def has_backups(self) -> bool:
         return newest_backup_ms(self._files, str(self.backups)) is not None
 
-    def write_settings(self, name: str, settings: Mapping[str, str], ignored_security: Iterable[str] = ()) -> str:
+    def write_settings(self, name: str, settings: Mapping[str, str]) -> str:
         """Write a settings file that only this user can read, and return its path.
 
         The file is overwritten in place, so that a node can still start when its disk is full.
         """
-        lines = [NODE_HEADER, *(NODE_IGNORED + message for message in ignored_security)]
+        lines = [NODE_HEADER]
         for key, value in settings.items():
             lines.append(f"{key}={value if key == 'zkAuth' else escape(value)}".replace("${", "${dollar:-$}{"))
         path = self.conf / name

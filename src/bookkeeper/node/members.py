@@ -6,14 +6,11 @@ import re
 from collections.abc import Mapping
 
 from ..config import ENVIRONMENT_PREFIXES
-from ..metadata.api import Endpoint
 from ..processes.supervisor import Child
 from .plan import AUTORECOVERY_OFFSET, Plan
 from .status import Member
 
 MAINTENANCE_SECONDS = 60
-
-_ALL_INTERFACES = ("", "0.0.0.0", "::")
 
 
 class Members:
@@ -40,10 +37,7 @@ class Members:
             child = self._client(
                 "broker", r"bootstrap\.servers=", "broker", "--properties", path, *namespace, *logs
             ).child
-            host, _, port = plan.broker_settings["metrics.address"].rpartition(":")
-            host = "127.0.0.1" if host.strip("[]") in _ALL_INTERFACES else host.strip("[]")
-            endpoint = Endpoint("broker", host, int(port), "http") if port else None
-            members.append(Member("broker", child, "/ready" if endpoint else None, endpoint))
+            members.append(Member("broker", child, "/ready" if plan.broker_settings["metrics.address"] else None))
         if options.console:
             listen = ("--host", options.console_host, "--port", str(options.console_port))
             members.append(self._client("console", "console=", "console", *listen, *namespace))
@@ -51,7 +45,7 @@ class Members:
 
     def _write(self, name: str, own: Mapping[str, str]) -> str:
         settings = {"machineId": self._address, **self._plan.shared, **own}
-        return self._plan.directory.write_settings(name, settings, self._plan.options.ignored_security)
+        return self._plan.directory.write_settings(name, settings)
 
     def _client(self, name: str, ready_line: str, *command: str) -> Member:
         return Member(name, Child(name, [*command, "--conf", self._conf], self._environment, re.compile(ready_line)))

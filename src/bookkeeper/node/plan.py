@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -48,8 +48,6 @@ class NodeOptions:
     backup_seconds: float = DEFAULT_INTERVAL_SECONDS
     log_arguments: tuple[str, ...] = ()
     hang_seconds: float = HANG_SECONDS
-    ignored_security: Sequence[str] = ()
-    """A message for each security setting that has no effect."""
     is_joined: bool = False
     """Whether the node has a join file. The next fields apply only then."""
     machine: str | None = None

@@ -14,7 +14,6 @@ from ..processes import notification
 from ..processes.instances import left_out
 from ..processes.supervisor import Child, Supervisor, write_line
 from ..runtime import Runtime, TaskScope
-from ..settings.startup import check_clients
 from . import checks
 from .defaults import GIB, LONE_BOOKIES, MIB
 from .members import Members
@@ -49,7 +48,7 @@ async def run_node(
     if not plan.options.is_joined:
         await checks.check_is_no_copy(runtime, plan, address)
     checks.check_disks(runtime, plan)
-    await check_clients(runtime, plan.config.model_copy(update={"autoRecoveryDaemonEnabled": True}))
+    await checks.check_servers(runtime, plan)
     members, options = Members(plan, address, runtime.environ()).all(), plan.options
     supervisor = (supervise or NodeSupervisor)(runtime, plan, address, members)
     server = supervisor.status.server(options.status_host)

@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Mapping
 from pathlib import Path
 
 from ..errors import ConfigurationError
 from ..tls_files import TlsFiles
-from ..types import is_loopback
+
+log = logging.getLogger(__name__)
 
 LISTENERS = "SASL_SSL://:9092"
+
+TOKENS_NEED_PROFILE = "with a join file, HTTP clients need TLS and a profile even if they have a token"
+
+_TOKEN_KEYS = ("httpServerAdminTokenPath", "httpServerReadOnlyTokenPath")
+_CERTIFICATE_KEYS = ("httpServerTlsEnable", "httpServerTlsClientAuthentication")
 
 _LISTENER = re.compile(r"([^\s,]+)://([^\s,]*):[0-9]+")
 _ON_ALL_INTERFACES = re.compile(r"(?<=://)(0\.0\.0\.0|\[::\]|)(?=:[0-9])")
@@ -34,12 +41,16 @@ def secure_settings(certificates: Path, address: str, given: Mapping[str, str], 
             "broker.ssl.keystore.location": TlsFiles.in_directory(certificates).key,
             "broker.authorizer.class.name": "StandardAuthorizer",
         }
-        if (metrics := given.get("broker.metrics.address")) and not is_loopback(metrics.rpartition(":")[0].strip("[]")):
-            raise ConfigurationError(
-                "broker.metrics.address has neither TLS nor credentials: remove it, and collect the broker's metrics "
-                "from --status-address"
-            )
-    return defaults | given
+    if overridden := token_only_settings(given):
+        log.warning("%s: remove %s", TOKENS_NEED_PROFILE, " and ".join(overridden))
+    return defaults | given | dict.fromkeys(overridden, "true")
+
+
+def token_only_settings(given: Mapping[str, str]) -> list[str]:
+    """Return the settings that would let a token alone admit someone, whom revoking a profile would not shut out."""
+    if not any(map(given.get, _TOKEN_KEYS)):
+        return []
+    return [key for key in _CERTIFICATE_KEYS if given.get(key, "true").lower() != "true"]
 
 
 def advertised_names(settings: Mapping[str, str], hostname: str) -> list[str]:

@@ -6,17 +6,14 @@ import asyncio
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 
 from ..config import ServerConfiguration
 from ..http_api.metrics.page import METRICS
-from ..metadata.api import Endpoint
 from ..processes.supervisor import Child
 from ..runtime import Runtime
-from ..web.auth import Authenticator
-from ..web.client import HttpClient, HttpError, get_from_child
+from ..web.client import HttpError, get_from_child
 from ..web.messages import Reply, Request, text
-from ..web.routes import NOT_FOUND, Routes
+from ..web.routes import NOT_FOUND
 from ..web.security import secured_server
 from ..web.server import AdminServer
 
@@ -39,8 +36,6 @@ class Member:
     child: Child
     probe: str | None = None
     """The path of its readiness probe. A process that has one also serves `/metrics`."""
-    endpoint: Endpoint | None = None
-    """The address that serves both without TLS or credentials. Default: the child's private link."""
     obstacle: str = ""
     """The reason why it is not started, if that is known."""
 
@@ -62,22 +57,18 @@ class Status:
         self._config = config
         self._members = members
         self._own_metrics = own_metrics
-        self._client = HttpClient(runtime, config, PROBE_SECONDS)
-        self._credentials = Authenticator(runtime, config)
 
     def server(self, host: str) -> AdminServer:
-        """Return a server with the tokens and TLS settings of the HTTP API, if it has any."""
+        """Return a server with the tokens and TLS settings of the HTTP API. Raises `ConfigurationError`."""
         handlers = {"/ready": self._ready, "/metrics": self._metrics}
-        if self._credentials.needs_token or self._config.httpServerTlsEnable:
-            return secured_server(self._runtime, self._config, host, handlers, public={"/ready"})
-        return AdminServer(self._runtime, Routes(handlers))
+        names = {"name": "the node's metrics server", "host_setting": "--status-address"}
+        return secured_server(self._runtime, self._config, host, handlers, {"/ready"}, **names)
 
     async def _get(self, member: Member, path: str, timeout: float) -> str:
         """Return the body of a successful response. Raises `HttpError`."""
         if member.child.link is None:
             raise HttpError("is not running")
-        connect = partial(self._client.connect, member.endpoint) if member.endpoint else member.child.link.connect
-        status, body = await get_from_child(connect, path, timeout)
+        status, body = await get_from_child(member.child.link.connect, path, timeout)
         if status != 200:
             raise HttpError(body.strip()[:200] or f"status {status}")
         return body

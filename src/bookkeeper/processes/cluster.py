@@ -44,6 +44,9 @@ POLL_SECONDS = 0.05
 LOOPBACK = {"listeningInterface": "lo", "httpServerHost": HOST, "prometheusStatsHttpAddress": HOST}
 """A local cluster has no authentication, so other machines must not reach any of its ports."""
 
+ON_REQUEST = {"autoRecoveryDaemonEnabled": "false", "metadataBackupIntervalSec": "0"}
+"""A local cluster is for experiments, and all its files are on one disk. So it repairs and backs up only if told to."""
+
 
 class ClusterError(BookKeeperError):
     """A process of the local cluster failed to start."""
@@ -222,7 +225,7 @@ class LocalCluster:
         if bookie.configuration.exists():
             text = bookie.configuration.read_text()
             has = parse_properties(text)
-            missing = {key: value for key, value in LOOPBACK.items() if key not in has}
+            missing = {key: value for key, value in (LOOPBACK | ON_REQUEST).items() if key not in has}
             for key, value in {**missing, "metadataServiceUri": self.uri, **self.settings}.items():
                 if has.get(key) != str(value):
                     text = _with_setting(text, key, str(value))
@@ -234,6 +237,7 @@ class LocalCluster:
             "advertisedAddress": "127.0.0.1",
             "allowLoopback": "true",
             **LOOPBACK,
+            **ON_REQUEST,
             "journalDirectories": bookie.directory / "journal",
             "ledgerDirectories": bookie.directory / "ledgers",
             "ledgerStorageClass": "org.apache.bookkeeper.bookie.storage.ldb.DbLedgerStorage",

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib
-import logging
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, cast
@@ -15,13 +14,13 @@ from .access import issuers_path
 from .providers import BookieAuthProvider, ClientAuthProvider, RoleProvider, SaslBookieProvider, SaslClientProvider
 from .tls import TlsContext, TlsOptions
 
-log = logging.getLogger(__name__)
-
 BOOKIE_PROVIDERS = {
     "org.apache.bookkeeper.sasl.SASLBookieAuthProviderFactory": SaslBookieProvider,
     "org.apache.bookkeeper.tls.BookieAuthZFactory": RoleProvider,
 }
 CLIENT_PROVIDERS = {"org.apache.bookkeeper.sasl.SASLClientProviderFactory": SaslClientProvider}
+
+_NEED_TLS = ("tlsKeyStore", "tlsTrustStore", "tlsClientAuthentication", "clientKeyStore", "clientTrustStore")
 
 
 class BookieSecurity:
@@ -39,7 +38,7 @@ class BookieSecurity:
             else:
                 options = replace(options, trust_store=None)
             self.tls = TlsContext(options, server=True)
-        self.tls_required = config.tlsRequired
+        self.tls_required = self.tls is not None if config.tlsRequired is None else config.tlsRequired
         if self.tls_required:
             _require(self.tls, "tlsRequired", f"tlsProviderFactoryClass={TLS_FACTORY}")
         self.provider: BookieAuthProvider | None = _provider(
@@ -48,22 +47,15 @@ class BookieSecurity:
         sasl = type(self.provider) is SaslBookieProvider
         if config.authorizedRoles:
             _require(self.provider and not sasl, "authorizedRoles", "bookieAuthProviderFactoryClass=BookieAuthZFactory")
-
-    def warn(self, config: ServerConfiguration) -> None:
-        """Log settings that are valid but probably not what the operator meant."""
-        _warn_if_tls_is_off(config)
-        sasl = type(self.provider) is SaslBookieProvider
-        if self.tls and not self.tls_required and not isinstance(self.provider, RoleProvider):
-            log.warning("plaintext clients are still accepted: set tlsRequired=true to refuse them")
-        if sasl and not config.client_settings().clientAuthProviderFactoryClass:
-            log.warning("autorecovery and self-repair cannot authenticate: set clientAuthProviderFactoryClass")
+        requires_certificate = self.tls_required and config.tlsClientAuthentication
+        self.authenticates = requires_certificate or self.provider is not None
+        """Whether every client must present credentials."""
 
 
 class ClientSecurity:
     """What a client uses on each connection. The constructor reads the files, and raises `ConfigurationError`."""
 
     def __init__(self, config: ClientConfiguration) -> None:
-        _warn_if_tls_is_off(config)
         self.tls: TlsContext | None = None
         if options := _tls_options(config):
             key_store = config.clientKeyStore or options.key_store
@@ -88,11 +80,6 @@ def _require(present: object, setting: str, needed: str) -> None:
         raise ConfigurationError(f"{setting} is set, so you must also set {needed}")
 
 
-def _warn_if_tls_is_off(config: StoreSettings) -> None:
-    if not config.tlsProviderFactoryClass and (config.tlsKeyStore or config.tlsTrustStore):
-        log.warning("TLS is off despite the tls* settings: set tlsProviderFactoryClass=%s", TLS_FACTORY)
-
-
 def _names(java_class: str) -> tuple[str, str]:
     return java_class, java_class.rpartition(".")[2]
 
@@ -100,6 +87,11 @@ def _names(java_class: str) -> tuple[str, str]:
 def _tls_options(config: StoreSettings) -> TlsOptions | None:
     factory = config.tlsProviderFactoryClass
     if not factory:
+        for key in _NEED_TLS:
+            if getattr(config, key, None):
+                raise ConfigurationError(
+                    f"{key} is set, but TLS is off: set tlsProviderFactoryClass={TLS_FACTORY}, or remove {key}"
+                )
         return None
     if factory not in _names(TLS_FACTORY):
         raise ConfigurationError(f"tlsProviderFactoryClass={factory} is not supported: use {TLS_FACTORY}")

@@ -11,12 +11,12 @@ from dataclasses import dataclass, field
 from logging.handlers import BufferingHandler
 
 from ..bookie.file_names import VERSION_FILE, current
-from ..bookie.host import substitutes
+from ..bookie.host import engine_marker, substitutes
 from ..bookie.host.directories import Directories
 from ..bookie.host.identity import identify
 from ..bookie.host.mounts import check_mounts
 from ..bookie.host.validate import check_user, validate, warn
-from ..bookie.storage.engines import EXPLICIT_LAC_JOURNAL, choose_engine, has_packed_fences
+from ..bookie.storage.engines import EXPLICIT_LAC_JOURNAL, EngineChoice, choose_engine, has_packed_fences, java_class
 from ..bookie.storage.interleaved import is_index_lost
 from ..config import IGNORED_KEYS, ClientConfiguration, ServerConfiguration, StoreSettings, is_secret
 from ..errors import BookKeeperError, ConfigurationError, text_of
@@ -25,14 +25,23 @@ from ..metadata.formats.cookie import Cookie, parse_cookie, verify
 from ..metadata.uri import configured_service_uri, parse_service_uri
 from ..promises import WITHOUT_EFFECT, as_written
 from ..runtime import Runtime
-from ..security.settings import BookieSecurity
+from ..security.exposure import ALLOW_UNAUTHENTICATED
 from ..tls_files import implied_settings
 from ..types import BookieId
+from .changed_defaults import changed_defaults, changed_http_defaults
 from .compatibility import check_data_is_not_elsewhere, differences_from_java, has_cookie, likely_mistakes
 from .descriptions import descriptions
 from .security import BROKER_PREFIX
 from .sources import SettingsSources
-from .startup import check_clients
+from .startup import (
+    WITHOUT_DUTIES,
+    check_bookie_port,
+    check_clients,
+    check_http,
+    listen_host,
+    with_defaults,
+    with_dependent_defaults,
+)
 
 ALWAYS_SHOWN = ("bookiePort", "journalDirectories", "ledgerDirectories")
 _CLASS_KEY = re.compile("(Storage|Resolver|Provider|ProviderFactory)Class$|^ensemblePlacementPolicy$")
@@ -58,9 +67,19 @@ class Report:
     ignored_by_java: list[str] = field(default_factory=list)
     errors: list[str] = field(default_factory=list)
     ignored_security: list[str] = field(default_factory=list)
-    """Security settings without effect. They fail the check, although the bookie would start."""
+    """Security settings without effect. They prevent the start too."""
+    changed_defaults: list[str] = field(default_factory=list)
+    """The defaults in effect that differ from Java's and from those of release 0.7.0."""
     warnings: list[str] = field(default_factory=list)
     java_obstacles: list[str] = field(default_factory=list)
+
+    @property
+    def is_valid(self) -> bool:
+        return not (self.errors or self.ignored_security)
+
+    @property
+    def is_safe_for_java(self) -> bool:
+        return self.has_data and not (self.errors or self.java_obstacles)
 
     @contextmanager
     def step(self) -> Iterator[None]:
@@ -100,10 +119,9 @@ async def examine(runtime: Runtime, sources: SettingsSources, *, defaults: bool)
         warn(config)
         check_user(config, runtime.user_name())
         _check_ports(config)
-    with report.step():
-        BookieSecurity(config).warn(config)
-    with report.step():
-        await check_clients(runtime, config)
+    if sources.is_of_node:  # release 0.7.0 wrote no value for these, and a node has processes for both
+        config = with_defaults(config, WITHOUT_DUTIES)
+    await _check_servers(runtime, config, report)
     with report.step():
         check_data_is_not_elsewhere(sources, config, {})
     with report.step():
@@ -112,7 +130,7 @@ async def examine(runtime: Runtime, sources: SettingsSources, *, defaults: bool)
     with report.step():
         choice = choose_engine(runtime.files, config)
         report.engine_on_disk, report.engine, report.java_engine = choice.on_disk, choice.chosen, choice.java
-        report.java_obstacles += filter(None, [choice.warning])
+        report.java_obstacles += _wrong_engine_for_java(sources, choice)
         if report.has_data and not report.errors:
             check_mounts(runtime, config)
         if choice.on_disk is None and is_index_lost(runtime.files, config):
@@ -123,12 +141,42 @@ async def examine(runtime: Runtime, sources: SettingsSources, *, defaults: bool)
     return report
 
 
+def admit_java(runtime: Runtime, sources: SettingsSources) -> None:
+    """Remove the marker that keeps Java from starting, after a report without obstacles. Raises `OSError`."""
+    engine_marker.update(runtime.files, sources.resolve().journalDirectories, blocked=False)
+
+
+async def _check_servers(runtime: Runtime, given: ServerConfiguration, report: Report) -> None:
+    """Check each server by itself, so that one run names every setting to add."""
+    host = await listen_host(runtime, given)
+    config = with_dependent_defaults(given, host)
+    report.changed_defaults += [*changed_defaults(config, host), *changed_http_defaults(given, config)]
+    with report.step():
+        check_bookie_port(config, host)
+    with report.step():
+        check_http(runtime, config)
+    with report.step():
+        await check_clients(runtime, config)
+
+
+def _wrong_engine_for_java(sources: SettingsSources, choice: EngineChoice) -> Iterator[str]:
+    """Only the file counts, because Java reads no variables."""
+    if engine_marker.java_misreads(sources.file, choice.chosen):
+        yield (
+            f"this bookie uses {choice.chosen}, but with this file Java would use another engine and destroy the data. "
+            f"Put this line into the file: ledgerStorageClass={java_class(choice.chosen)}"
+        )
+
+
 def _check_keys(sources: SettingsSources, report: Report) -> None:
     """Find ignored security settings. The file may be meant for a node, so it may have keys for the broker."""
     report.ignored_security = sources.ignored_security(for_node=True)
     if for_broker := [key for key in sources.values if key.startswith(BROKER_PREFIX)]:
         sources.properties.referenced.update(for_broker)  # so that they are not reported as unknown
-        report.warnings.append(f"only a node reads {', '.join(for_broker)}, and checks the values when it starts")
+        report.warnings.append(
+            f"only a node reads {', '.join(for_broker)}, and checks the values when it starts. Other servers do not "
+            "start with those that concern security"
+        )
 
 
 def _values(sources: SettingsSources, config: ServerConfiguration, *, defaults: bool) -> dict[str, Value]:
@@ -223,7 +271,8 @@ def _compare_with_java(sources: SettingsSources, config: ServerConfiguration, re
         obstacles.append(f"Java cannot use a {scheme} metadata store: move to ZooKeeper by backup and restore")
     if scheme == "etcd" and config.autoRecoveryDaemonEnabled:
         obstacles.append("Java has no autorecovery on etcd: remove autoRecoveryDaemonEnabled from its file")
-    if protections := [key for key in report.ignored_by_java if _PROTECTION.search(key)]:
+    ignored_by_java = [key for key in report.ignored_by_java if key != ALLOW_UNAUTHENTICATED]  # Java is open anyway
+    if protections := [key for key in ignored_by_java if _PROTECTION.search(key)]:
         obstacles.append(f"Java ignores the security settings {', '.join(protections)}: secure it another way")
     for key, value in given.items():
         if _CLASS_KEY.search(key) and (":" in value or "." not in value):
@@ -231,5 +280,3 @@ def _compare_with_java(sources: SettingsSources, config: ServerConfiguration, re
         elif key == "dbStorage_directIOEntryLogger" and value.lower() == "auto":
             obstacles.append(f"{key}=auto: Java needs true or false")
     obstacles += _refused_by_java(sources, config)
-    if "ledgerStorageClass" in given and given["ledgerStorageClass"] != sources.file.get("ledgerStorageClass"):
-        report.warnings.append("only a variable sets ledgerStorageClass: make sure that it reaches Java's file too")

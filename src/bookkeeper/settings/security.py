@@ -1,17 +1,19 @@
 """Finds security settings that have no effect because they are misspelled, misplaced or repeated.
 
-Such a setting is only reported, never applied: after an upgrade it could lock out the clients of a running cluster.
-Messages name keys and never values, so they can be logged and published.
+No server starts with such a setting. It is never applied by guessing, which could lock out a cluster's clients.
+Messages name keys and never values, so they can be logged.
 """
 
 from __future__ import annotations
 
 import difflib
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from ..config import ENVIRONMENT_PREFIXES, IGNORED_KEYS, ServerConfiguration
+from ..errors import ConfigurationError
 from ..properties import LIST_KEYS, Properties
+from ..security.exposure import ALLOW_UNAUTHENTICATED
 
 BROKER_PREFIX = "broker."
 
@@ -22,15 +24,16 @@ BROKER_KEYS = (
     *("ssl.enabled.protocols", "ssl.cipher.suites", "ssl.principal.mapping.rules"),
     *("sasl.enabled.mechanisms", "sasl.users.file"),
     *("authorizer.class.name", "super.users", "allow.everyone.if.no.acl.found"),
+    ALLOW_UNAUTHENTICATED,
 )
 """The broker's settings that can concern security. Its own class needs an extra, so a test keeps the two equal."""
 
 MAX_MESSAGES, MAX_MESSAGE_CHARS = 10, 240
-"""The messages are copied into settings files and health reports, which must stay small."""
+"""The messages become one error, which must stay readable."""
 
 _SECURITY_WORD = re.compile(
-    r"\b(m?tls|ssl|sasl|jaas|kerberos|auth[nz]?|auth(enticat|ori[sz])\w+|acls?|security|(key|trust) ?store|token"
-    r"|password|permitted|principal|certs?|certificate|super users|etcd (ca|key|user))\b"
+    r"\b(m?tls|ssl|sasl|jaas|kerberos|auth[nz]?|(un)?auth(enticat|ori[sz])\w+|acls?|security|(key|trust) ?store"
+    r"|token|password|permitted|principal|certs?|certificate|super users|etcd (ca|key|user))\b"
 )
 _SECURED_LISTENER = re.compile(r"(SSL|SASL)\w*://", re.IGNORECASE)
 
@@ -53,25 +56,32 @@ def ignored_security_settings(properties: Properties, environ: Mapping[str, str]
     """Describe the ineffective security settings of a node or a separate server, each with its place and remedy."""
     values = properties.values()  # also finds the keys that serve as variables
     known = {*_BOOKIE_KEYS, *(BROKER_PREFIX + key for key in BROKER_KEYS if of_node)}
-    found = list(_repeated(properties, known))
+    found = list(repeated_security_settings(properties, known))
     for key, value in values.items():
         if key in known or key in properties.referenced or not value:
             continue
         right = intended_key(key)
         is_duplicate = right is not None and right in known and values.get(right) == value
-        if _concerns_security(f"{key} {right}", value) and not is_duplicate:
+        if concerns_security(f"{key} {right}", value) and not is_duplicate:
             found.append(f"{key} is ignored: {_remedy(right, of_node)} ({properties.origin(key)})")
     found += _variables(properties, environ, of_node)
     more = [f"and {len(found) - MAX_MESSAGES} more"] if len(found) > MAX_MESSAGES else []
     return [ascii(message)[1:-1][:MAX_MESSAGE_CHARS] for message in found[:MAX_MESSAGES]] + more
 
 
+def refuse_ignored(messages: Sequence[str]) -> None:
+    """Keep a server from starting less secure than its settings say. Raises `ConfigurationError`."""
+    if messages:
+        raise ConfigurationError(f"a server does not start with ignored security settings: {'; '.join(messages)}")
+
+
 def intended_key(key: str, cutoff: float = 0.8) -> str | None:
     """Return the most similar key as a node takes it, whatever the prefix, case and punctuation."""
-    for end in sorted([*BROKER_KEYS, *_COUNTERPARTS], key=len, reverse=True):
+    only_of_broker = [each for each in BROKER_KEYS if each not in _BOOKIE_KEYS]
+    for end in sorted([*only_of_broker, *_COUNTERPARTS], key=len, reverse=True):
         if f".{key}".endswith(f".{end}"):  # also with Kafka's prefix for one listener
             return BROKER_PREFIX + _COUNTERPARTS.get(end, end)
-    keys = {_letters(each): each for each in _BOOKIE_KEYS} | {_letters(k): BROKER_PREFIX + k for k in BROKER_KEYS}
+    keys = {_letters(each): each for each in _BOOKIE_KEYS} | {_letters(k): BROKER_PREFIX + k for k in only_of_broker}
     bare = re.sub("^(brokers?|kafka)", "", _letters(key))
     for each in (bare, _letters(key.partition(".")[2])):
         if each in keys:
@@ -91,18 +101,18 @@ def _letters(key: str) -> str:
     return re.sub("[^a-z0-9]", "", key.lower())
 
 
-def _concerns_security(key: str, value: str) -> bool:
+def concerns_security(key: str, value: str) -> bool:
     words = " ".join(re.findall("[A-Z]?[a-z]+|[A-Z]+(?![a-z])", key)).lower()
     return bool(_SECURITY_WORD.search(words) or _SECURED_LISTENER.search(value))
 
 
-def _repeated(properties: Properties, known: Iterable[str]) -> Iterator[str]:
+def repeated_security_settings(properties: Properties, known: Iterable[str]) -> Iterator[str]:
     """Report lines that an earlier one of the same file defeats. Overriding an included file is usually intended."""
     for key in sorted(properties.definitions.keys() & set(known).difference(LIST_KEYS)):
         first, *others = properties.definitions[key]
         for other in others:
             is_same_file = other.origin.rpartition("line ")[0] == first.origin.rpartition("line ")[0]
-            if is_same_file and other.text not in ("", first.text) and _concerns_security(key, other.text):
+            if is_same_file and other.text not in ("", first.text) and concerns_security(key, other.text):
                 yield f"{key} is repeated, and only its first value counts: remove one ({other.origin})"
 
 
@@ -118,7 +128,7 @@ def _variables(properties: Properties, environ: Mapping[str, str], of_node: bool
         if has_prefix == is_known or name in used or not value:
             continue
         right = intended_key(key, cutoff=0.85)
-        if right and _concerns_security(right, value) and properties.value(right) != value:
+        if right and concerns_security(right, value) and properties.value(right) != value:
             remedy = (
                 f"use a file, and {_remedy(right, of_node)}"
                 if right.startswith(BROKER_PREFIX)

@@ -11,13 +11,13 @@ from ..errors import ConfigurationError
 from ..properties import Properties, read_text
 from ..security.profiles import warn_if_shared
 from ..tls_files import PROFILE_HEADER
-from .security import ignored_security_settings
+from .security import ignored_security_settings, refuse_ignored
 
 NODE_HEADER = "# Written at every start of the node. To change a setting, use its --conf or --set."
 """The first line of the settings files in a node's directory."""
 
 NODE_IGNORED = "# Security: "
-"""Starts a comment in those files, which reports an ignored security setting to the node's bookies and to tools."""
+"""Starts a comment with which release 0.7.0 reports an ignored security setting there, for `config check`."""
 
 _NOT_OF_A_BOOKIE = ("node.conf", "autorecovery.conf")
 
@@ -54,6 +54,10 @@ class SettingsSources:
         if self.is_of_node:
             return [line.removeprefix(NODE_IGNORED) for line in self.text.splitlines() if line.startswith(NODE_IGNORED)]
         return ignored_security_settings(self.properties, os.environ, of_node=for_node)
+
+    def refuse_ignored_security(self) -> None:
+        """Raise `ConfigurationError` if a security setting has no effect. Every server calls this before it starts."""
+        refuse_ignored(self.ignored_security())
 
     def require_one_bookie(self) -> None:
         """Raise `ConfigurationError` for a file of a node that does not describe one of its bookies."""

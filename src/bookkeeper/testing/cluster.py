@@ -21,6 +21,7 @@ from ..peers import open_peers
 from ..runtime.loop_thread import LoopThread
 from ..runtime.ports import HOST, free_port
 from ..runtime.real import RealRuntime
+from ..settings.startup import check_bookie_port, listen_host
 from ..streams.segments.ledgers import replication_for
 from ..types import BookieId
 from ..version import missing_for_bookies
@@ -226,7 +227,10 @@ class EmbeddedCluster:
 
     def _start(self, bookies: list[BookieId]) -> None:
         async def start(bookie_id: BookieId) -> None:
-            bookie = Bookie(RealRuntime(), self._configs[bookie_id], open_peers=open_peers)
+            runtime = RealRuntime()
+            config = self._configs[bookie_id]
+            check_bookie_port(config, await listen_host(runtime, config))
+            bookie = Bookie(runtime, config, open_peers=open_peers)
             await bookie.start()
             self._running[bookie_id] = bookie
 

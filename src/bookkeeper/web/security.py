@@ -1,4 +1,4 @@
-"""Builds an HTTP server from the `httpServer*` security settings, for the API and the console."""
+"""Builds every HTTP server from the `httpServer*` security settings: the API, the console and the metrics."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from ..config import ServerConfiguration
 from ..errors import ConfigurationError
 from ..runtime import Runtime
 from ..security.access import issuers_path
+from ..security.exposure import refuse_if_open
 from ..security.tls import TlsContext, TlsOptions
 from ..types import is_loopback
 from .auth import Authenticator
@@ -25,8 +26,11 @@ def secured_server(
     host: str,
     handlers: Mapping[str, Handler],
     public: Collection[str] = PROBES,
+    *,
+    name: str = "the HTTP API",
+    host_setting: str = "httpServerHost",
 ) -> AdminServer:
-    """A server that is to listen on `host`. Raises `ConfigurationError`."""
+    """A server that is to listen on `host`, which comes from `host_setting`. Raises `ConfigurationError`."""
     authenticator = Authenticator(runtime, config)
     tls = None
     if config.httpServerTlsEnable:
@@ -38,17 +42,37 @@ def secured_server(
                 "httpServerTlsClientAuthentication=false"
             )
         tls = tls_context(config, server=True)
-    if not is_loopback(host) and not (authenticator.needs_token or authenticator.needs_certificate):
-        log.warning(
-            "the HTTP server on %s has no authentication, so anyone who can reach it has access to all ledgers: "
-            "set httpServerAdminTokenPath, or listen on 127.0.0.1",
-            host,
+    elif config.httpServerKeyStorePath and "httpServerTlsEnable" not in config.model_fields_set:
+        raise ConfigurationError(
+            "httpServerKeyStorePath is set, but HTTPS is off: set httpServerTlsEnable to true, or else to false"
         )
-    elif not is_loopback(host) and tls is None:
-        log.warning("the HTTP server on %s receives tokens unencrypted: set httpServerTlsEnable=true", host)
+    refuse_if_open(
+        name,
+        host,
+        is_protected=authenticator.needs_token or authenticator.needs_certificate,
+        is_allowed=config.allowUnauthenticatedAccess,
+        remedy=f"set httpServerReadOnlyTokenPath or httpServerAdminTokenPath, limit {host_setting} to 127.0.0.1",
+    )
+    if authenticator.needs_token and tls is None and not is_loopback(host):
+        log.warning("%s on %s receives tokens unencrypted: set httpServerTlsEnable=true", name, host)
     names = [runtime.hostname(), host, config.advertisedAddress or "localhost"]
     names += config.httpServerAllowedHosts.split(",")
     return AdminServer(runtime, Routes(handlers, names, authenticator, public, loopback=is_loopback(host)), tls)
+
+
+def metrics_server(
+    runtime: Runtime,
+    config: ServerConfiguration,
+    host: str,
+    handlers: Mapping[str, Handler],
+    public: Collection[str] = PROBES,
+    *,
+    host_setting: str,
+) -> AdminServer:
+    """Like `secured_server`, for one that serves only metrics and probes. On loopback, it needs no credentials."""
+    if is_loopback(host):
+        return AdminServer(runtime, Routes(handlers))
+    return secured_server(runtime, config, host, handlers, public, name="the metrics server", host_setting=host_setting)
 
 
 def tls_context(config: ServerConfiguration, *, server: bool) -> TlsContext:

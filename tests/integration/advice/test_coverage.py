@@ -24,10 +24,10 @@ WITHOUT_COMMAND = {
     "etcd-filling", "etcd-full",  # tests/integration/test_etcd_space.py follows their advice
     "etcd-cannot-run", "broker-certificate",  # tests/deploy/test_machines.py follows their advice
     "etcd-alarm", "not-permitted",
-    "gateway-down", "http-tokens",  # tests/integration/test_ways_in.py follows their advice
+    "gateway-down",  # tests/integration/test_ways_in.py follows its advice
     "demoted-machine",  # tests/simulation/test_slow_machines.py follows its advice
     "lagging-bookies",  # tests/simulation/test_slow_bookies.py follows its advice
-    "security-settings-ignored",  # tests/integration/test_node.py follows its advice
+    "security-settings-ignored",
     "etcd-plaintext-peers", "etcd-certificate-expiry",  # tests/integration/test_external_etcd.py follows their advice
     "ca-replacement",
     "few-machines", "too-few-machines", "clock-skew", "time-unknown",

@@ -42,6 +42,8 @@ SETTINGS: dict[str, object] = {
     "diskUsageWarnThreshold": 0.98,
     "zkTimeout": 30000,
     "httpServerEnabled": "false",
+    "autoRecoveryDaemonEnabled": "false",
+    "metadataBackupIntervalSec": 0,
 }
 
 

@@ -13,6 +13,8 @@ from bookkeeper.bookie.host.validate import warn
 from bookkeeper.cli.app import app
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.metadata.formats.cookie import Cookie, encode_cookie
+from bookkeeper.settings.sources import NODE_HEADER, NODE_IGNORED
+from tests.support.certificates import Pki
 
 BASE = "zkServers=127.0.0.1:1\njournalDirectory=j\nledgerDirectories=l\nbookieId=b1\nallowLoopback=true\n"
 BASE += "advertisedAddress=127.0.0.1\n"
@@ -84,6 +86,11 @@ def test_going_back_is_unsafe_without_an_index():
         ("httpServerEnabled=true\nhttpServerPort=3181", "both 3181"),
         ("bookieId=other", "other"),
         ("bookiePort=x", "line 1"),
+        ("tlsKeyStore=bookie.key", "TLS is off"),
+        ("tlsClientAuthentication=true", "TLS is off"),
+        ("clientTrustStore=ca.pem", "TLS is off"),
+        ("httpServerEnabled=true\nhttpServerKeyStorePath=http.p12", "HTTPS is off"),
+        ("reppDnsResolverClass=com.example.Racks", "set autoRecoveryDaemonEnabled=false instead"),
         ("journalAlignmentSize=7", "512"),
         ("journalDirectories=bk.conf/j", "not a directory"),
         ("metadataServiceUri=metadata-store:oxia://127.0.0.1:1/x", "oxia"),
@@ -95,10 +102,6 @@ def test_errors(text, cause):
     report = json.loads(result.stdout)
     assert (result.exit_code, report["valid"], report["safe_for_java"]) == (1, False, False)
     assert cause in report["errors"][0]
-
-
-def test_ineffective_security_settings_are_reported():
-    assert "TLS is off" in " ".join(json.loads(check(DB + "tlsKeyStore=bookie.key", "--json").stdout)["warnings"])
 
 
 def test_packed_fences_must_be_unpacked_for_java():
@@ -139,6 +142,63 @@ def test_an_ignored_security_setting_fails_the_check():
     assert not json.loads(check(DB + "ssl.client.auth=required", "--json").stdout)["valid"]
     result = check(DB + "broker.ssl.client.auth=required")
     assert (result.exit_code, "unknown setting" in result.output) == (0, False)
+
+
+def test_a_variable_does_not_tell_java_the_engine(monkeypatch):
+    monkeypatch.setenv("BK_ledgerStorageClass", DB.strip().partition("=")[2])
+    result = check("", "--java")
+    assert (result.exit_code, DB.strip() in result.stdout.partition("NOT safe")[2]) == (1, True)
+
+
+def test_one_run_names_each_setting_that_a_file_from_java_lacks():
+    java = DB + "advertisedAddress=192.0.2.1\nhttpServerEnabled=true\n"
+    result = check(java, "--json")
+    bookie, http = json.loads(result.stdout)["errors"]
+    assert result.exit_code == 1
+    assert all(word in bookie for word in ("the bookie", "certsDir", "allowUnauthenticatedAccess=true"))
+    assert all(word in http for word in ("the HTTP API", "httpServerHost", "allowUnauthenticatedAccess=true"))
+    assert check(java + "allowUnauthenticatedAccess=true", "--java").exit_code == 0
+
+
+def test_each_changed_default_is_named_until_the_file_decides_it(tmp_path):
+    tls = "".join(f"{key}={value}\n" for key, value in Pki(tmp_path).bookie_settings().items())
+    text = DB + tls + "httpServerEnabled=true\n"
+    decisions = {
+        "listens only on 127.0.0.1": "listeningInterface=lo",
+        "tlsRequired=false": "tlsRequired=false",
+        "localScrubInterval=0": "localScrubInterval=0",
+        "autoRecoveryDaemonEnabled=false": "autoRecoveryDaemonEnabled=false",
+        "metadataBackupIntervalSec=0": "metadataBackupIntervalSec=0",
+        "httpServerHost=127.0.0.1": "httpServerHost=127.0.0.1",
+    }
+    lines = [line for line in check(text).stdout.splitlines() if line.startswith("changed default: ")]
+    assert all(part in line for part, line in zip(decisions, lines, strict=True))
+    assert "changed default" not in check(text + "\n".join(decisions.values())).stdout
+    assert "localScrubRateLimit=5000" in check(DB + "localScrubInterval=86400").stdout
+
+
+def test_a_bookie_of_pulsar_neither_repairs_nor_backs_up_by_default():
+    report = json.loads(check(DB + "metadataServiceUri=metadata-store:zk:127.0.0.1:1", "--json").stdout)
+    assert report["valid"]
+    assert not [text for text in report["changed_defaults"] if "autorecovery" in text or "backups" in text]
+
+
+def test_a_brokers_file_is_checked_with_the_clusters_settings():
+    Path("broker.properties").write_text("listeners=PLAINTEXT://:9092")
+    result = check("", "--properties", "broker.properties")
+    assert (result.exit_code, "allowUnauthenticatedAccess=true" in result.stderr) == (1, True)
+    assert "bookkeeper acl list" in result.stdout
+    assert check("allowUnauthenticatedAccess=true", "--properties", "broker.properties").exit_code == 0
+
+
+def test_the_files_of_a_node_of_the_last_release_show_what_will_change():
+    Path("conf").mkdir()
+    Path("conf/broker.properties").write_text("listeners=PLAINTEXT://:9092")
+    Path("conf/node.conf").write_text(f"{NODE_HEADER}\n{NODE_IGNORED}tlsRequried is ignored\n{DB}{BASE}")
+    result = CliRunner().invoke(app, ["config", "check", "--conf", "conf/node.conf"], catch_exceptions=False)
+    assert (result.exit_code, "The node would not start" in result.stdout) == (1, True)
+    assert all(text in result.stderr for text in ("tlsRequried is ignored", "the broker's listener PLAINTEXT"))
+    assert ("--status-address" in result.stdout, "autoRecoveryDaemonEnabled" in result.stdout) == (True, False)
 
 
 def test_a_default_directory_causes_a_warning(caplog):

@@ -7,6 +7,7 @@ import errno
 import logging
 import os
 import signal
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -17,11 +18,17 @@ from bookkeeper.cli.logs import TextFormatter
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.runtime.real import RealRuntime
 
+CONFIG = ServerConfiguration(
+    advertisedAddress="127.0.0.1", allowLoopback=True, autoRecoveryDaemonEnabled=False, metadataBackupIntervalSec=0
+)
+
 
 class FakeBookie:
     """Starts when it is let, stops when it is asked."""
 
     bookie_id = "fake"
+    storage = SimpleNamespace(name="SortedLedgerStorage")
+    directories = SimpleNamespace(journal=())
     hangs = restartable = False
     code = ExitCode.OK
     failure: BaseException | None = None
@@ -65,7 +72,7 @@ async def run(bookie: FakeBookie, *signals: signal.Signals) -> ExitCode:
     fake: Any = bookie
     stop = asyncio.Event()
     server._listen_to_signals(stop)
-    running = asyncio.ensure_future(server._run(RealRuntime(), fake, ServerConfiguration(), lambda _: None, stop))
+    running = asyncio.ensure_future(server._run(RealRuntime(), fake, CONFIG, {}, lambda _: None, stop))
     while not bookie.events and not running.done():
         await asyncio.sleep(0)
     for number in signals:
@@ -108,7 +115,7 @@ async def test_a_full_disk_at_startup_is_reported_with_its_file(
 ) -> None:
     error = OSError(errno.ENOSPC, "No space left on device", "/data/l1/current/0.log")
     monkeypatch.setattr(server, "Bookie", lambda *_, **__: FakeBookie(starts=False, error=error))
-    assert await server._serve(RealRuntime(), ServerConfiguration()) is ExitCode.SERVER_EXCEPTION
+    assert await server._serve(RealRuntime(), CONFIG, {}) is ExitCode.SERVER_EXCEPTION
     assert capsys.readouterr().err == "error: /data/l1/current/0.log: No space left on device\n"
 
 
@@ -124,7 +131,7 @@ async def test_a_bookie_that_cannot_be_closed_is_ended_with_its_process(
     ended: list[int] = []
     runtime: Any = RealRuntime()
     runtime.end_process = ended.append
-    await server._serve(runtime, ServerConfiguration())
+    await server._serve(runtime, CONFIG, {})
     assert ended == [5]
     assert capsys.readouterr().err == "error: /journal/1.txn: Input/output error\n", "the reason is said last"
 

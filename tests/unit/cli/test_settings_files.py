@@ -32,7 +32,7 @@ def started(monkeypatch):
     """The settings of the bookies that would have started."""
     configs = []
 
-    async def serve(runtime, config, _ignored_security):
+    async def serve(runtime, config, _settings_file):
         configs.append(config)
         return 0
 
@@ -42,7 +42,9 @@ def started(monkeypatch):
 
 def start(data, *options, command="bookie"):
     conf = write(Path.cwd(), b"metadataServiceUri=memory://x\n" + data)
-    return CliRunner().invoke(app, [command, "-c", str(conf), *options])
+    unnamed = [key for key in ("journalDirectories", "ledgerDirectories") if key[:-3].encode() not in data]
+    environ = {f"BK_{key}": key for key in unnamed} | {"BK_allowUnauthenticatedAccess": "true"}
+    return CliRunner().invoke(app, [command, "-c", str(conf), *options], env=environ)
 
 
 @pytest.mark.parametrize(("data", "key", "value"), FORMS)

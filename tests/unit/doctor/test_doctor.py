@@ -131,8 +131,6 @@ def holding(stored: dict[BookieId, int], width: int, used: int = 75) -> Snapshot
     return replace(SOUND, writable=names, cookies=names, bookies=bookies, ledgers=ledgers)
 
 
-WITH_TOKEN = {"httpServerEnabled": True, "httpServerHost": "0.0.0.0", "httpServerReadOnlyTokenPath": "read.token"}
-
 CASES: dict[str, tuple[Snapshot, Severity]] = {
     "not-initialised": (Snapshot(initialised=False), Severity.DANGER),
     "metadata-restored": (replace(SOUND, restore=HoldStatus(Versioned(Hold("test", 1), 0), {}, [])), Severity.WARNING),
@@ -213,14 +211,6 @@ CASES: dict[str, tuple[Snapshot, Severity]] = {
     "etcd-cannot-run": (replace(SOUND, members=Members(3, unfit={"host3": "no etcd"})), Severity.WARNING),
     "gateway-down": (replace(SOUND, gateways={"host3:2381": "no response"}), Severity.WARNING),
     "not-permitted": (replace(SOUND, refusal="the profile app has the role write"), Severity.NOTE),
-    "http-tokens": (
-        replace(
-            SOUND,
-            members=Members(3, is_run_by_nodes=True),
-            services={A: registration(ServerConfiguration(**WITH_TOKEN), "a", 1, "")},
-        ),
-        Severity.WARNING,
-    ),
     "etcd-two-members": (replace(SOUND, members=Members(2)), Severity.WARNING),
     "repair-disabled": (replace(SOUND, repair_enabled=False), Severity.WARNING),
     "no-auditor": (replace(SOUND, auditor=None), Severity.NOTE),

@@ -161,7 +161,8 @@ async def test_scripts_may_use_any_host_name_unless_the_listener_is_on_loopback(
     async def handler(_request):
         return text("ok")
 
-    server = secured_server(RealRuntime(), ServerConfiguration.from_mapping({}), listener, {"/api/x": handler})
+    config = ServerConfiguration(allowUnauthenticatedAccess=True)
+    server = secured_server(RealRuntime(), config, listener, {"/api/x": handler})
     await server.start("127.0.0.1", 0)
     try:
         reader, writer = await asyncio.open_connection("127.0.0.1", server.port)

@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import ssl
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, nullcontext
 from http.client import HTTPException
 from pathlib import Path
 from unittest.mock import MagicMock
@@ -182,7 +182,7 @@ async def test_another_site_cannot_start_the_sanity_test(monitored):
     assert (await fetch(url, headers={"Sec-Fetch-Site": "none"})).json["passed"]
 
 
-async def test_the_log_and_doctor_warn_about_an_exposed_api(tokens, https, caplog):
+async def test_an_exposed_api_needs_the_risk_accepted_and_doctor_still_reports_it(tokens, https):
     for host, settings, exposed in (
         ("0.0.0.0", {}, True),
         ("0.0.0.0", {**https, "httpServerTlsClientAuthentication": False}, True),
@@ -190,9 +190,9 @@ async def test_the_log_and_doctor_warn_about_an_exposed_api(tokens, https, caplo
         ("0.0.0.0", https, False),
         ("127.0.0.1", {}, False),
     ):
-        caplog.clear()
-        server_for(settings, host)  # not started
-        assert ("has no authentication" in caplog.text) == exposed
+        with pytest.raises(ConfigurationError, match="without authentication") if exposed else nullcontext():
+            server_for(settings, host)  # not started
+        server_for(settings | {"allowUnauthenticatedAccess": True}, host)
         config = ServerConfiguration.from_mapping({"httpServerEnabled": True, "httpServerHost": host, **settings})
         found = run_checks(Snapshot(services={"b1": registration(config, "b1.invalid", 3181, "DbLedgerStorage")}))
         assert (("http-unauthenticated", Severity.WARNING) in [(f.name, f.severity) for f in found]) == exposed

@@ -210,10 +210,18 @@ def test_a_secure_broker_advertises_the_address_of_its_certificate(tmp_path):
     assert settings["broker.authorizer.class.name"] == "StandardAuthorizer"
 
 
-@pytest.mark.parametrize("key", ["certsDir", "profileFile", "broker.metrics.address"])
+@pytest.mark.parametrize("key", ["certsDir", "profileFile"])
 def test_settings_that_defeat_the_defaults_are_refused(tmp_path, key):
     with pytest.raises(ConfigurationError, match=key):
         secure_settings(tmp_path, "host1", {key: ":1"}, broker=True)
+
+
+@pytest.mark.parametrize("key", ["httpServerTlsClientAuthentication", "httpServerTlsEnable"])
+def test_with_a_join_file_a_token_alone_admits_nobody(tmp_path, key):
+    given = {"httpServerReadOnlyTokenPath": "read.token", "httpServerHost": "0.0.0.0", key: "false"}
+    config = ServerConfiguration.from_mapping(secure_settings(tmp_path, "host1", given, broker=False))
+    assert config.httpServerTlsEnable
+    assert config.httpServerTlsClientAuthentication
 
 
 def test_a_client_that_keeps_the_first_ca_trusts_four_successors(machine, ca, tmp_path):

@@ -7,10 +7,12 @@ import pytest
 
 from bookkeeper.broker import BrokerConfiguration
 from bookkeeper.config import IGNORED_KEYS, ServerConfiguration
+from bookkeeper.errors import ConfigurationError
 from bookkeeper.properties import Properties
+from bookkeeper.security.exposure import ALLOW_UNAUTHENTICATED
 from bookkeeper.settings.security import BROKER_KEYS, ignored_security_settings
 
-OF_BROKER = [name.replace("_", ".") for name in BrokerConfiguration.model_fields]
+OF_BROKER = [field.alias for field in BrokerConfiguration.model_fields.values()]
 
 
 def ignored(text, **environ):
@@ -20,7 +22,8 @@ def ignored(text, **environ):
 @pytest.mark.parametrize(
     ("text", "remedy"),
     [
-        *((f"{key}=SSL://secret:1", f"write broker.{key} ") for key in BROKER_KEYS),
+        *((f"{key}=SSL://secret:1", f"write broker.{key} ") for key in BROKER_KEYS if key != ALLOW_UNAUTHENTICATED),
+        ("allowUnauthenticatedAccess=true\nallowUnauthenticatedAccess=false", "remove one"),
         ("broker.listener=sasl_ssl://:1", "write broker.listeners "),
         ("brokre.super.users=secret", "write broker.super.users "),
         ("KAFKA_SSL_CLIENT_AUTH=required", "write broker.ssl.client.auth "),
@@ -123,7 +126,15 @@ def test_separate_servers_report_the_keys_of_a_broker_in_their_file(prefix):
     assert "write super.users in the --properties" in message
 
 
-def test_a_separate_broker_names_the_right_key_or_file(caplog):
-    BrokerConfiguration.from_mapping({"tlsTrustStore": "a", "SUPER_USERS": "b"})
-    assert "tlsTrustStore belongs in the file of --conf" in caplog.text
-    assert "did you mean super.users?" in caplog.text
+@pytest.mark.parametrize(
+    ("key", "value", "remedy"),
+    [
+        ("tlsTrustStore", "a", "tlsTrustStore belongs in the file of --conf"),
+        ("SUPER_USERS", "User:a", "did you mean super.users?"),
+        ("athorizer.class.name", "StandardAuthorizer", "did you mean authorizer.class.name?"),
+        ("listener", "SASL_SSL://:9093", "did you mean listeners?"),
+    ],
+)
+def test_a_separate_broker_refuses_a_misspelled_security_setting(key, value, remedy):
+    with pytest.raises(ConfigurationError, match=re.escape(remedy)):
+        BrokerConfiguration.from_mapping({key: value})

@@ -7,7 +7,6 @@ from contextlib import AsyncExitStack, closing
 import pytest
 
 from bookkeeper.config import ServerConfiguration
-from bookkeeper.metadata.api import Endpoint
 from bookkeeper.node.status import Member, Status
 from bookkeeper.processes.link import ChildLink, SupervisorLink
 from bookkeeper.processes.supervisor import Child
@@ -30,17 +29,14 @@ async def member(stack, name, page=None):
         return text(page)
 
     link = stack.enter_context(closing(ChildLink()))
-    server, endpoint = AdminServer(RealRuntime(), Routes({"/metrics": respond, "/ready": respond})), None
+    server = AdminServer(RealRuntime(), Routes({"/metrics": respond, "/ready": respond}))
     stack.push_async_callback(server.close)
-    if name == "broker":
-        await server.start("127.0.0.1", 0)
-        endpoint = Endpoint(name, "127.0.0.1", server.port, "http")
-    elif page is not None:
+    if page is not None:
         other, loop = SupervisorLink(link.inherited), asyncio.get_running_loop()
         loop.add_reader(other.fileno(), other.accept)
         stack.callback(loop.remove_reader, other.fileno())
         stack.enter_context(other.serving(server.new_protocol))
-    return Member(name, Child(name, [], os.environ, link=link, is_ready=True), "/ready", endpoint)
+    return Member(name, Child(name, [], os.environ, link=link, is_ready=True), "/ready")
 
 
 async def get(stack, members, path, header=""):

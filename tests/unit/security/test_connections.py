@@ -62,8 +62,15 @@ async def test_host_name_is_verified_by_default(start, pki):
     await round_trip(bookie, pki.client_settings() | {"tlsHostnameVerificationEnabled": False})
 
 
-async def test_tls_is_optional_unless_required(start, pki):
-    bookie = await start(pki.bookie_settings() | {"tlsClientAuthentication": False})
+@pytest.mark.parametrize("is_mutual", [True, False])
+async def test_a_bookie_with_tls_refuses_plaintext_by_default(start, pki, is_mutual):
+    bookie = await start(pki.bookie_settings() | {"tlsClientAuthentication": is_mutual})
+    await assert_refused(bookie, {}, "requires TLS")
+    await round_trip(bookie, pki.client_settings())
+
+
+async def test_tls_is_optional_if_the_settings_say_so(start, pki):
+    bookie = await start(pki.bookie_settings() | {"tlsClientAuthentication": False, "tlsRequired": False})
     await round_trip(bookie, {}, [bytes(200_000)])
     await round_trip(bookie, {"tlsProviderFactoryClass": "TLSContextFactory", "clientTrustStore": pki.ca})
 

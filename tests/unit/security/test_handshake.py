@@ -24,6 +24,8 @@ from tests.support.waiting import loop_turns, until
 from tests.support.wire import damaged_bodies
 
 START_TLS = v3.encode_request(m.StartTlsRequest(txn_id=1))
+OPTIONAL_TLS = {"tlsRequired": False}
+
 REQUESTS = {
     v2: [
         add(1, 0, version=V2),
@@ -74,7 +76,7 @@ def test_the_requests_cover_every_operation():
 @pytest.mark.parametrize("stage", ["tls required", "sasl", "sasl begun", "sasl over tls", "wrong role"])
 async def test_every_request_is_refused_alone_and_in_bulk(start, pki, tmp_path, stage):
     """SEC-15."""
-    provider = {"tls required": {"tlsRequired": True}, "wrong role": ROLES}.get(stage, SASL_BOOKIE)
+    provider = {"tls required": {"tlsRequired": True}, "wrong role": ROLES}.get(stage, SASL_BOOKIE | OPTIONAL_TLS)
     bookie = await start(pki.bookie_settings() | sasl_client(tmp_path) | provider)
     guest = pki.issue("guest", role="guest")
     for codec, requests in REQUESTS.items():
@@ -121,7 +123,7 @@ async def test_plaintext_during_the_upgrade_is_never_trusted(start, pki, when):
 
 
 async def test_an_auth_that_overtakes_start_tls_can_only_begin_the_exchange(start, pki):
-    bookie = await start(one_way_tls(pki) | TOKEN_BOOKIE)
+    bookie = await start(one_way_tls(pki) | TOKEN_BOOKIE | OPTIONAL_TLS)
     opening = v3.encode_request(auth(b""))
     for token, status in ((b"", Status.EOK), (TOKEN, Status.EUA)):
         async with RawClient.to(bookie) as client:

@@ -25,7 +25,7 @@ def settings(kdc, tmp_path):
 
 
 async def test_keytabs_and_ticket_caches(start, kdc, settings, pki, tmp_path):
-    bookie = await start(settings | SASL_BOOKIE | pki.bookie_settings())
+    bookie = await start(settings | SASL_BOOKIE | pki.bookie_settings() | {"tlsRequired": False})
     await asyncio.gather(*(round_trip(bookie, settings, [b"entry"]) for _ in range(3)))
     await round_trip(bookie, settings | pki.client_settings())
     for section, cause in [

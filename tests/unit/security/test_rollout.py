@@ -70,12 +70,12 @@ async def test_plaintext_to_mutual_tls_and_a_new_ca_without_a_failed_append(pki,
             await cluster.restart(name, {})
         plain = await load({})
         for name in "abcd":
-            await cluster.restart(name, tls)
+            await cluster.restart(name, tls | {"tlsRequired": False})
             await plain.continues_with(name)
         secured = await load(pki.client_settings() | REFRESH)
         await plain.stop()
         for name in "abcd":
-            await cluster.restart(name, tls | {"tlsRequired": True})
+            await cluster.restart(name, tls)
             await secured.continues_with(name)
 
         retired = pki.client_settings("retired")

@@ -42,7 +42,7 @@ class Health:
     read_only_by: str = ""
     """Who made the bookie read-only on purpose: "setting", "operator" or nobody."""
     ignored_security: list[str] | None = None
-    """Describes each security setting of the bookie or its node that has no effect (`settings.security`)."""
+    """The security settings without effect of a bookie of release 0.7.0. A later one does not start with any."""
 
     @property
     def unread(self) -> list[str]:

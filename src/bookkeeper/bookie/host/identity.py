@@ -16,8 +16,11 @@ from ...metadata.api import BookieServiceInfo, Endpoint
 from ...metadata.values import FILE_SYSTEMS, MACHINE_ID, TOO_FEW_MACHINES
 from ...protocol.identity import PROPERTY
 from ...runtime import Runtime
-from ...types import BookieId, parse_bookie_id
+from ...types import BookieId, is_loopback, parse_bookie_id
 from ...version import __version__
+
+LOCALHOST = "127.0.0.1"
+"""The address of a bookie that advertises `localhost`. That name may also resolve to ::1, but Java prefers IPv4."""
 
 
 class AddressLookupError(ConfigurationError):
@@ -56,12 +59,16 @@ async def identify(runtime: Runtime, config: ServerConfiguration) -> Identity:
     else:
         host = address
     resolved = await _resolve(runtime, host)
-    if _is_loopback(resolved) and not config.allowLoopback:
+    if is_loopback(resolved) and not config.allowLoopback:
         raise ConfigurationError(
             f"{host} is a loopback address, which other machines cannot reach: set advertisedAddress or "
             "listeningInterface, or allowLoopback=true if that is intended"
         )
-    bind_host = resolved if config.listeningInterface else None
+    bind_host = None  # also for a name that is loopback only here, as Debian makes a machine's own
+    if config.listeningInterface:
+        bind_host = resolved
+    elif is_loopback(host):
+        bind_host = LOCALHOST if host.lower() == "localhost" else host
     if config.bookieId:
         bookie_id = parse_bookie_id(config.bookieId)
         return Identity(bookie_id, host, bind_host, (bookie_id,))
@@ -129,7 +136,3 @@ async def _resolve(runtime: Runtime, host: str) -> str:
         raise AddressLookupError(
             f"the address {host!r} of this bookie cannot be resolved ({error}): set advertisedAddress"
         ) from None
-
-
-def _is_loopback(address: str) -> bool:
-    return address.startswith("127.") or address == "::1"

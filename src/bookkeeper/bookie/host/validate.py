@@ -23,10 +23,12 @@ log = logging.getLogger(__name__)
 
 MIB = 1 << 20
 
+_DATA_KEYS = ("journalDirectories", "ledgerDirectories")
+
 
 def validate(config: ServerConfiguration) -> None:
     """Check that the settings are consistent with each other. Raises `ConfigurationError` for the first problem."""
-    for check in (_network, _journal, _integrity, _directories, _disks, _compaction):
+    for check in (_network, _journal, _integrity, _unnamed_directories, _directories, _disks, _compaction):
         problem = check(config)
         if problem is not None:
             raise ConfigurationError(problem)
@@ -77,6 +79,17 @@ def _integrity(config: ServerConfiguration) -> str | None:
     if config.dataIntegrityStampMissingCookies:
         return "dataIntegrityStampMissingCookies=true does nothing without dataIntegrityChecking=true: set both"
     return None
+
+
+def _unnamed_directories(config: ServerConfiguration) -> str | None:
+    unset = [key for key in _DATA_KEYS if key not in config.model_fields_set]
+    if not unset:
+        return None
+    former = " and ".join(f"{key}={getattr(config, key)[0]}" for key in unset)
+    return (
+        f"set {' and '.join(unset)}, because a reboot or a cleanup can empty the default in /tmp. A bookie that has "
+        f"already run with that default keeps its data with {former}"
+    )
 
 
 def _directories(config: ServerConfiguration) -> str | None:
@@ -148,7 +161,7 @@ def warn(config: ServerConfiguration) -> None:
     """Warn about settings that have no effect or are unsafe."""
     if google_crc32c.implementation != "c":
         log.warning("google-crc32c has no C extension here, so checksums are very slow: use a glibc-based image")
-    for name in ("journalDirectories", "ledgerDirectories"):
+    for name in _DATA_KEYS:
         if (paths := getattr(config, name)) == type(config).model_fields[name].get_default(call_default_factory=True):
             log.warning("%s is %s, which a reboot or a cleanup can empty: use a permanent directory", name, *paths)
     idle = promises.without_effect(config)

@@ -148,7 +148,6 @@ class RequestService:
         """The listener's protocol factory, which starts with a handshake if TLS or authentication is enabled."""
         assert not self.serving
         config, limits = self.context.config, self.limits
-        security.warn(config)
         if security.tls is not None or security.provider is not None:
             self.handshakes = Handshakes(self.runtime, config, self.context.stats, security, partial(Connection, self))
             limits.set_open_files(self.runtime.open_files_limit() - self.handshakes.limit)

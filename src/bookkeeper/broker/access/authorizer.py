@@ -14,7 +14,7 @@ from contextlib import aclosing
 from ipaddress import ip_network
 
 from ... import Namespace
-from ...errors import StreamMetadataError
+from ...errors import ConfigurationError, StreamMetadataError
 from ...streams.features import Feature
 from ...topics.acls import (
     CLUSTER_NAME,
@@ -37,6 +37,11 @@ from ..errors import Code, KafkaError
 log = logging.getLogger(__name__)
 
 HOW_TO_ENABLE = "set authorizer.class.name, or on a node broker.authorizer.class.name"
+
+UNENFORCED = (
+    "the namespace has ACLs, and this broker would not enforce them: set authorizer.class.name=StandardAuthorizer, "
+    "which a node takes with the prefix `broker.`, or remove the ACLs with `bookkeeper acl remove`"
+)
 
 TOPIC, GROUP, CLUSTER = ResourceType.TOPIC, ResourceType.GROUP, ResourceType.CLUSTER
 
@@ -130,7 +135,10 @@ class AclIndex:
 
 
 class Authorizer:
-    """A broker's copy of the stored ACLs, and its log and counts of denials."""
+    """A broker's copy of the stored ACLs, and its log and counts of denials.
+
+    A broker without an authorizer follows the ACLs too, because it must serve nobody once there are any.
+    """
 
     def __init__(self, namespace: Namespace, config: BrokerConfiguration) -> None:
         self.enabled = config.authorizer_class_name is not None
@@ -140,28 +148,30 @@ class Authorizer:
         """None while the ACLs are not loaded or cannot be decoded. Only super users have access then."""
         self.index = AclIndex()
         self.denials: Counter[tuple[ResourceType, Operation]] = Counter()
+        self.unenforced = asyncio.Event()
+        """Set while there are ACLs although they are not `enabled`. Every request is denied then."""
         self._stored: StoredAcls | None = None
-        self._namespace = namespace
+        self.namespace = namespace
         self._allow_unlisted = config.allow_everyone_if_no_acl_found
         self._refreshing = asyncio.Lock()
         self._logged: set[str] = set()
         self._log_period = 0.0
 
     async def start(self) -> None:
-        """Load the ACLs. Raises `OldBrokerError`, `StreamMetadataError` and `MetadataError`."""
+        """Load the ACLs. Raises `ConfigurationError`, `OldBrokerError`, `StreamMetadataError` and `MetadataError`."""
+        await self.refresh()
+        if self.unenforced.is_set():
+            raise ConfigurationError(UNENFORCED)
         if self.enabled:
-            await self.refresh()
-            await exclude_old_brokers(self._namespace, Feature.ACLS)
+            await exclude_old_brokers(self.namespace, Feature.ACLS)
             if not (self.acls or self.super_users or self._allow_unlisted):
                 log.warning("there are no ACLs and no super.users, so all clients are denied: see `bookkeeper acl add`")
-        elif await self.store.read():
-            log.warning("this broker does not enforce the namespace's ACLs: %s", HOW_TO_ENABLE)
         elif self.super_users:
             log.warning("super.users restricts only changes of credentials, because authorizer.class.name is not set")
 
     async def follow(self) -> None:
         """Apply each change of the stored ACLs, until cancelled."""
-        async with aclosing(self._namespace.context.tree.watch(self.store.path)) as changes:
+        async with aclosing(self.namespace.context.tree.watch(self.store.path)) as changes:
             async for _ in changes:
                 await self.refresh()
 
@@ -172,20 +182,28 @@ class Authorizer:
                 stored = await read_stored(self.store)
             except StreamMetadataError:
                 self._stored, self.acls, self.index = None, None, AclIndex()
+                self._note_acls(exist=True)
                 raise
             if stored is not self._stored:
                 self._stored, self.acls = stored, stored.acls
-                self.index = AclIndex(stored.acls, self._allow_unlisted, stored.inert)
+                self.index = AclIndex(stored.acls, self._allow_unlisted, stored.inert) if self.enabled else AclIndex()
+                self._note_acls(exist=bool(stored.acls))
             return stored.acls
+
+    def _note_acls(self, *, exist: bool) -> None:
+        if exist and not self.enabled:
+            self.unenforced.set()
+        else:
+            self.unenforced.clear()
 
     @property
     def version(self) -> object:
         """A value that changes whenever a decision may."""
-        return self.index, self._namespace.context.gate.new_topics
+        return self.index, self.namespace.context.gate.new_topics
 
     def is_closed(self, kind: ResourceType, name: str) -> bool:
         """Return whether this is a topic that a restore has brought back without the ACLs that protected it."""
-        return name in self._namespace.context.gate.new_topics and kind == TOPIC
+        return name in self.namespace.context.gate.new_topics and kind == TOPIC
 
     def deny(self, client: _Client, operation: Operation, kind: ResourceType, name: str) -> KafkaError:
         """Count and log a denial, and return the client's error."""
@@ -193,7 +211,9 @@ class Authorizer:
         text = f"{client[0]!r} at {client[1]} is denied {operation.label} on {kind.label} {name[:LONG_NAME]!r}"
         if self.is_closed(kind, name):
             text += ", which is newer than the restored ACLs: review them, then run `bookkeeper metadata resume-gc`"
-        if (period := self._namespace.context.runtime.now() // LOG_SECONDS) != self._log_period:
+        elif self.unenforced.is_set():
+            text += f", because {UNENFORCED}"
+        if (period := self.namespace.context.runtime.now() // LOG_SECONDS) != self._log_period:
             self._log_period, self._logged = period, set()
         if is_new := text not in self._logged and len(self._logged) < MAX_LOGGED:
             self._logged.add(text)
@@ -210,7 +230,11 @@ class Access:
         self.principal = f"User:{user}"
         self._authorizer = authorizer
         self._client = self.principal, _canonical_host(host)
-        self._unrestricted = not authorizer.enabled or self.principal in authorizer.super_users
+        self._is_exempt = not authorizer.enabled or self.principal in authorizer.super_users
+
+    @property
+    def _unrestricted(self) -> bool:
+        return self._is_exempt and not self._authorizer.unenforced.is_set()
 
     @property
     def version(self) -> object:

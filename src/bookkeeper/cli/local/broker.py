@@ -38,6 +38,8 @@ async def local_broker(cluster: LocalCluster, port: int | None) -> AsyncIterator
     async with (
         connect(cluster.uri, cluster.runtime, settings.client_settings()) as client,
         open_namespace(NAMESPACE, client=client, create=True, replication=replication) as namespace,
-        Broker(namespace, BrokerConfiguration.from_mapping(values)) as broker,
     ):
-        yield f"bootstrap.servers={broker.bootstrap_servers}"
+        if await namespace.acls.list():  # this broker has no settings of its own in which to turn them on
+            values["authorizer.class.name"] = "StandardAuthorizer"
+        async with Broker(namespace, BrokerConfiguration.from_mapping(values)) as broker:
+            yield f"bootstrap.servers={broker.bootstrap_servers}"

@@ -27,7 +27,6 @@ CHECKS: tuple[Callable[[Snapshot], Finding | None], ...] = (
     bookies.silent_bookies,
     bookies.handshake_failed,
     settings.ignored_security,
-    settings.http_tokens,
     bookies.certificate_expiry,
     tls.etcd_certificate_expiry,
     tls.etcd_plaintext_peers,

@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, TypeVar
 
+from ....bookie.host import engine_marker
 from ....bookie.offline.conversion import check_java_files, convert
 from ....bookie.offline.regeneration import count_records, regenerate
 from ....bookie.storage.engines import DB, SORTED, java_class
@@ -18,7 +19,7 @@ from ....protocol.digest import master_key
 from ....runtime import Runtime
 from ...options import JsonOption, java_option
 from ...output import EXIT_USAGE, counted, entries_text, fail, print_json, print_notice
-from ...settings import ConfOption
+from ...settings import ConfOption, Sources
 from ..bookie_files import bookie_settings, settings_for_removal
 from .bookie import OfflineBookie, announce_files, execute_exclusively, open_bookie
 
@@ -55,7 +56,10 @@ def _convert(conf: Path | None, target: str, as_json: bool) -> None:
             bookie.check_directories(runtime)
             if target == DB:
                 await check_java_files(runtime, config, bookie.driver.ledgers, bookie.identity.bookie_id, print_notice)
-            return await _with_progress(runtime, lambda progress: convert(runtime, config, target, progress))
+            converted = await _with_progress(runtime, lambda progress: convert(runtime, config, target, progress))
+            blocked = engine_marker.java_misreads(Sources(conf).file, target)
+            engine_marker.update(runtime.files, bookie.directories.journal, blocked=blocked)
+            return converted
 
     converted = execute_exclusively(config, work)
     ledgers, entries = converted or (0, 0)

@@ -44,7 +44,8 @@ class SimulatedBrokers:
     async def start(self, *names: str) -> None:
         """Start the named brokers (by default all) that are down. Retries a failed start, as a supervisor would."""
         for name in names or self.names:
-            config = BrokerConfiguration.from_mapping({"listeners": f"PLAINTEXT://{name}:{PORT}", **self.settings})
+            listener = {"listeners": f"PLAINTEXT://{name}:{PORT}", "allowUnauthenticatedAccess": True}
+            config = BrokerConfiguration.from_mapping({**listener, **self.settings})
             while name not in self.running:
                 with suppress(BookKeeperError, Died):
                     self._namespaces[name] = namespace = await namespace_on(self._sim, name)

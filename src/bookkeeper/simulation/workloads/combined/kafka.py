@@ -50,6 +50,7 @@ class KafkaPrograms:
         settings = {
             **SETTINGS,
             "listeners": f"PLAINTEXT://{runtime.hostname()}:{PORT}",
+            "allowUnauthenticatedAccess": True,
             "log.retention.check.interval.ms": 2000,
             "tail.cache.bytes": rng.choice((0, 1 << 20)),
             "log.cleaner.backoff.ms": 1000,
