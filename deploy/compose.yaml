@@ -3,6 +3,9 @@
 name: bookkeeper
 
 x-environment: &environment
+  BK_allowUnauthenticatedAccess: >-
+    ${BK_allowUnauthenticatedAccess:?every container of this network and every user of this machine could read and
+    delete all data. Use deploy/cluster/compose.yaml, or accept that with BK_allowUnauthenticatedAccess=true in deploy/.env}
   BK_metadataServiceUri: zk+hierarchical://zookeeper:2181/ledgers
   # Serve only /metrics, for the console and Prometheus. The admin API would need a token.
   BK_httpServerEnabled: "false"

@@ -6,7 +6,7 @@ import pytest
 import yaml
 
 from tests.support.programs import require
-from tests.test_deploy import DEPLOY, run
+from tests.test_deploy import ACCEPTED, DEPLOY, compose, run
 
 CHART = DEPLOY / "helm/bookkeeper-cluster"
 
@@ -21,10 +21,7 @@ def objects(values=""):
 
 
 def test_the_compose_files_share_no_project_or_volume():
-    old, new = (
-        yaml.safe_load(run(require("docker-compose"), "-f", DEPLOY / name, "config").stdout)
-        for name in ("compose.yaml", "cluster/compose.yaml")
-    )
+    old, new = (yaml.safe_load(compose(name, **ACCEPTED).stdout) for name in ("compose.yaml", "cluster/compose.yaml"))
     assert old["name"] != new["name"]
     assert not {each["name"] for each in old["volumes"].values()} & {each["name"] for each in new["volumes"].values()}
     assert [port["host_ip"] for each in new["services"].values() for port in each["ports"]] == ["127.0.0.1"] * 3

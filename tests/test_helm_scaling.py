@@ -31,6 +31,7 @@ def render(directory, **values):
     path = directory / "values.json"
     path.write_text(json.dumps({"image": "x", "secretName": "s", "metadataServiceUri": "etcd://a:1/x", **values}))
     words = [require("helm"), "template", "bk", DEPLOY / "helm/bookkeeper", "-f", path, "--namespace", "prod"]
+    words += "--set", "settings.allowUnauthenticatedAccess=true"
     return {
         each["kind"]: each
         for each in yaml.safe_load_all(subprocess.check_output(words, stderr=subprocess.PIPE))

@@ -12,7 +12,7 @@ scrape_configs:
     static_configs:
       - targets: ["bookie1:8080", "bookie2:8080", "bookie3:8080", "bookie4:8080"]
       - targets: ["broker:8080"] # its metrics.address; remove this line if you run no broker
-    # For a secured HTTP API (brokers then need a job of their own, because they serve plain HTTP):
+    # For servers with tokens or HTTPS:
     # authorization: {credentials_file: /etc/prometheus/bookkeeper.token}
     # scheme: https
     # tls_config: {ca_file: ca.pem, cert_file: prometheus.pem, key_file: prometheus.key}

@@ -20,8 +20,16 @@ clusterDomain: cluster.local
 # A node label, such as topology.kubernetes.io/zone, whose value becomes a pod's rack. Creates a ClusterRole.
 rackLabel: ""
 
-# More settings, by the names in docs/settings.md.
+# More settings, by the names in docs/settings.md. Required: either authentication, such as
+# `certsDir: /etc/bookkeeper-secrets` with ca.crt, tls.crt and tls.key in the Secret, or `allowUnauthenticatedAccess: true`,
+# with which every pod that reaches a bookie or broker can read and delete all data.
 settings: {}
+
+# Only the pods of the release's namespace, and these further peers of a NetworkPolicy, reach the bookies and brokers.
+# The HTTP ports, which need a token, stay reachable for Prometheus. This needs a network plug-in that enforces policies.
+networkPolicy:
+  enabled: true
+  from: []
 
 # The volumes of each pod, which its bookies share. They are fixed at installation: an upgrade alone cannot change them.
 # To enlarge them, follow docs/deployments/kubernetes-resize.md.
@@ -44,8 +52,9 @@ maintenance:
     limits: {memory: 1Gi}
 
 # Rotating backups of the metadata, without which the bookies' data is useless. They get a pod and a volume of their own.
+# Without that pod, three of the bookies keep them on their ledger volumes.
 backup:
-  enabled: false
+  enabled: true
   intervalSeconds: 300
   storage: {size: 10Gi, className: ""}
   resources:
@@ -56,7 +65,8 @@ backup:
 broker:
   replicas: 0
   namespace: /streams
-  # By the names in docs/settings.md. The default listener, on this port, has no TLS or authentication.
+  # By the names in docs/settings.md. Set `listeners` to one with authentication on this port, such as SASL_SSL://:9092.
+  # The default has none, and so needs allowUnauthenticatedAccess, here or in the settings above.
   # $(POD) is the pod's name. Key stores and the users file go into the Secret.
   port: 9092
   settings: {}

@@ -33,6 +33,7 @@ $(POD).{{ include "bookkeeper.name" . }}.{{ .Release.Namespace }}.svc.{{ .Values
   "httpServerHost" "0.0.0.0"
   "httpServerAdminTokenPath" "/etc/bookkeeper-secrets/admin.token"
   "httpServerReadOnlyTokenPath" "/etc/bookkeeper-secrets/read-only.token" -}}
+{{- if (.Values.backup).enabled }}{{ $_ := set $defaults "metadataBackupIntervalSec" "0" }}{{ end -}}
 {{- if .Values.rackLabel }}{{ $_ := set $defaults "reppDnsResolverClass" "BookieRackAffinityMapping" }}{{ end -}}
 image: {{ required "set image to the image built from deploy/Dockerfile" .Values.image | quote }}
 securityContext: {readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
@@ -70,6 +71,32 @@ env:
   {{- $found = append $found (dict "suffix" $suffix "id" $id "own" $own) }}
 {{- end }}
 {{- toJson $found }}
+{{- end }}
+
+{{- /* The scheme of the probes. certsDir turns HTTPS on, unless a setting turns it off. */}}
+{{- define "bookkeeper.scheme" -}}
+{{- $settings := .Values.settings }}
+{{- $tls := hasKey $settings "httpServerTlsEnable" | ternary $settings.httpServerTlsEnable (not (empty $settings.certsDir)) }}
+{{- eq (toString $tls) "true" | ternary "HTTPS" "HTTP" }}
+{{- end }}
+
+{{- /* Refuses, before Helm changes anything, servers that would refuse to start because they would be open. */}}
+{{- define "bookkeeper.authentication" -}}
+{{- $settings := .Values.settings }}
+{{- $accept := "or accept that every pod which reaches them can read and delete all data with --set settings.allowUnauthenticatedAccess=true" }}
+{{- if ne (toString $settings.allowUnauthenticatedAccess) "true" }}
+  {{- $certificates := hasKey $settings "tlsClientAuthentication" | ternary $settings.tlsClientAuthentication (not (empty $settings.certsDir)) }}
+  {{- $mutual := and (eq (toString $certificates) "true") (ne (toString $settings.tlsRequired) "false") }}
+  {{- if not (or $mutual $settings.bookieAuthProviderFactoryClass) }}
+    {{- fail (printf "the bookies would have no authentication: set settings.certsDir as in docs/deployments/kubernetes.md, %s" $accept) }}
+  {{- end }}
+  {{- if (.Values.broker).replicas }}
+    {{- $own := .Values.broker.settings }}
+    {{- if not (or $own.listeners (get $own "authorizer.class.name") (eq (toString $own.allowUnauthenticatedAccess) "true")) }}
+      {{- fail (printf "the brokers would have no authentication: set broker.settings.listeners as in docs/deployments/kubernetes.md, %s" $accept) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
 {{- end }}
 
 {{- define "bookkeeper.claim" -}}

@@ -1,3 +1,4 @@
+{{- include "bookkeeper.authentication" . }}
 {{- $name := include "bookkeeper.name" . }}
 {{- $labels := include "bookkeeper.labels" . }}
 {{- $instances := include "bookkeeper.instances" . | fromJsonArray }}
@@ -7,7 +8,7 @@
 {{- if .Values.topologyKey }}{{ $_ := set $defaults "machineId" "$(NODE)" }}{{ end }}
 {{- /* Together, a pod's journals take as much space as one does by default. */}}
 {{- if gt $count 1 }}{{ $_ := set $defaults "journalMaxSizeMB" (div 2048 $count | max 32) }}{{ end }}
-{{- $scheme := eq (toString .Values.settings.httpServerTlsEnable) "true" | ternary "HTTPS" "HTTP" }}
+{{- $scheme := include "bookkeeper.scheme" . }}
 apiVersion: v1
 kind: Service
 metadata:

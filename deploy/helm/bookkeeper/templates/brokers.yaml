@@ -69,10 +69,10 @@ spec:
             - {name: kafka, containerPort: {{ $broker.port }}}
             - {name: metrics, containerPort: 8080}
           readinessProbe:
-            httpGet: {path: /ready, port: metrics}
+            httpGet: {path: /ready, port: metrics, scheme: {{ include "bookkeeper.scheme" . }}}
             timeoutSeconds: 5
           livenessProbe: # not /ready: a restart does not help while the metadata store is down
-            httpGet: {path: /metrics, port: metrics}
+            httpGet: {path: /heartbeat, port: metrics, scheme: {{ include "bookkeeper.scheme" . }}}
             timeoutSeconds: 10
             failureThreshold: 12
           volumeMounts:
