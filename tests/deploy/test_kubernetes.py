@@ -15,12 +15,14 @@ from .producer import Load
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 
-RELEASED = "1bcee8a2"
-"""Version 0.3.0."""
+RELEASED = "ae37a9b8"
+"""Version 0.7.0."""
 
 CHART = "deploy/helm/bookkeeper"
 BROKERS = "bk-broker:9092"
 UPGRADE = f"helm upgrade bk {CHART} --reuse-values"
+SECURED = "--set settings.certsDir=/etc/bookkeeper-secrets --set broker.settings.listeners=SASL_SSL://:9092"
+ACCEPTED = "--set settings.allowUnauthenticatedAccess=true"
 SMALL_REQUESTS = ",".join(
     f"{part}resources.requests.{request}"
     for part in ("", "broker.", "maintenance.")
@@ -73,13 +75,11 @@ class Release:
         assert code, output
         return output
 
-    def install(self, chart=CHART, values=""):
+    def install(self, chart=CHART, values="", access=ACCEPTED):
         self.cluster.add_volumes("10Gi", "20Gi", "100Gi")
-        self.follow("create secret")
-        self.follow(
-            "helm install",
-            {CHART: f"{chart} --timeout 15m --set {SMALL_REQUESTS},{TIMES} {values}", "YOUR_IMAGE": IMAGE},
-        )
+        self.follow("create secret", {" --from-file=ca.crt --from-file=tls.crt --from-file=tls.key": ""})
+        options = f"{chart} --timeout 15m --set {SMALL_REQUESTS},{TIMES} {values}"
+        self.follow("helm install", {CHART: options, "YOUR_IMAGE": IMAGE, SECURED: access})
         self.wait_healthy()
         self._ledgers = self._python(WRITE_LEDGERS)
 
@@ -221,12 +221,13 @@ def test_helm_3_upgrades_the_released_chart_to_larger_pods(release):
     archive = subprocess.check_output(["git", "archive", f"{RELEASED}:{CHART}"], cwd=ROOT)
     (release.box.root / "released.tar").write_bytes(archive)
     release.box.run("mkdir -p /released; tar --extract --file /released.tar --directory /released")
-    release.install("/released")
+    release.install("/released", access="--set backup.enabled=true")
     ensembles, old_pods = release.ensembles(), release.pod_ids()
     for values in "--reuse-values", f"--set image={IMAGE}":
         assert "cannot take over" in release.refused(f"helm upgrade bk {CHART}-cluster {values}")
+    assert ACCEPTED in release.refused(UPGRADE)
     with release.under_load():
-        release.follow("NEW_IMAGE", {"NEW_IMAGE": NEXT_IMAGE})
+        release.follow("NEW_IMAGE", {"NEW_IMAGE": f"{NEXT_IMAGE} {ACCEPTED}"})
         release.follow("instances=2")
         release.wait_healthy()
         assert not old_pods & release.pod_ids()

@@ -21,7 +21,8 @@ URI = f"etcd://{STORE}/ledgers"
 BOOKKEEPER = "/opt/bookkeeper/bin/bookkeeper"
 DISKS = ("journal", "ledgers")
 SERVICES = ("bookkeeper", "bookkeeper-maintenance", "bookkeeper-broker")
-RELEASED, UPGRADED = "1bcee8a2", "/opt/bookkeeper-new/bin/bookkeeper"
+ACCEPTED = "allowUnauthenticatedAccess=true"
+RELEASED, UPGRADED = "ae37a9b8", "/opt/bookkeeper-new/bin/bookkeeper"
 
 
 class Site:
@@ -42,6 +43,7 @@ class Site:
     def step(self, containing, address=ADDRESS):
         """Return a block of the manual, after the one that sets its variables."""
         variables = {"etcd://host1:2379;host2:2379;host3:2379/ledgers": URI, "=host1": f"={address}"}
+        variables |= {"certsDir=/etc/bookkeeper/certs": ACCEPTED, "SASL_SSL": "PLAINTEXT"}
         return block("deployments/systemd.md", "ADDRESS=host1", variables) + block("deployments/systemd.md", containing)
 
     def follow(self, *steps, address=ADDRESS):
@@ -61,6 +63,7 @@ class Site:
     def start_peer(self, address, program=BOOKKEEPER):
         number = PEERS.index(address) + 1
         settings = f"BK_advertisedAddress={address} BK_machineId={address} BK_ledgerStorageClass=DbLedgerStorage"
+        settings += f" BK_{ACCEPTED}"
         options = f"-u {URI} -p {4000 + number} -j /srv/{address}/journal -l /srv/{address}/ledgers"
         return self.outside.start(f"peer-{number}", f"env {settings} {program} bookie {options}")
 
@@ -221,7 +224,7 @@ def test_separate_services_start_and_recover_from_crashes_and_reboots(site):
 
 
 def start_released_services(host):
-    """Install 0.3.0 with its own units and settings, and start them."""
+    """Install 0.7.0 with its own units and settings, and start them."""
     archive = subprocess.check_output(["git", "archive", "--prefix=released/", RELEASED], cwd=ROOT)
     (host.root / "released.tar").write_bytes(archive)
     host.run("tar --extract --no-same-owner --directory / --file /released.tar; cp constraints.txt /released")
@@ -240,7 +243,7 @@ def start_released_services(host):
     return site
 
 
-def test_the_services_of_0_3_0_are_upgraded_under_load():
+def test_the_services_of_0_7_0_are_upgraded_under_load():
     wheels()
     with machine() as host:
         site = start_released_services(host)
@@ -252,6 +255,10 @@ def test_the_services_of_0_3_0_are_upgraded_under_load():
         host.environ |= {"BOOKIE_CONF": "/etc/bookkeeper/bk_server.conf"}
         host.run(block("upgrade/from-0.4.md", "bookkeeper*.service"))
         host.run(f"{UPGRADED} metadata backup /root/before")
+        for check in ("", "--properties /etc/bookkeeper/broker.properties"):
+            code, output = host.attempt(f"{UPGRADED} config check {check}")
+            assert (code, ACCEPTED in output) == (1, True), output
+        host.run(f"echo {ACCEPTED} >>$BOOKIE_CONF; {UPGRADED} config check")
         host.run("systemctl restart bookkeeper-broker")
         host.wait("curl --fail 127.0.0.1:9404/ready")
         host.run("systemctl restart bookkeeper-maintenance")

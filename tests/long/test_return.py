@@ -85,7 +85,8 @@ class Site:
         await machine.stop()
         machine.start(**self._variables[release])
         await machine.ready()
-        assert (f"BookKeeper for Python {self._version}" in machine.output()) == (release == "old")
+        has_new_setting = "metadataBackupIntervalSec" in machine.output()  # the version changes only with a release
+        assert has_new_setting == (release == "new")
 
     async def restart_nodes(self, release):
         async def is_healthy():
@@ -94,6 +95,8 @@ class Site:
             return not doctor.returncode
 
         for machine in self.cluster.machines:
+            if release == "new":
+                await self.cluster.run("config", "check", "--conf", machine.conf)
             await self.restart(machine, release)
             await self.progress()
             await until(is_healthy, "doctor to exit with 0", interval=10)

@@ -253,21 +253,6 @@ class BrokerConfiguration(BaseModel):
                 raise ConfigurationError(f"super.users: {principal!r} is invalid: expected User:NAME;User:NAME")
         MappingRules(self.ssl_principal_mapping_rules)
 
-    def check_listeners(self) -> None:
-        """Raise `ConfigurationError` for a listener that would serve other machines without authentication."""
-        is_super_user = f"User:{ANONYMOUS}" in self.super_principals()
-        has_exemption = is_super_user or self.allow_everyone_if_no_acl_found
-        restricts_anonymous = self.authorizer_class_name is not None and not has_exemption
-        for listener in self.bound():
-            authenticates = listener.sasl or (listener.tls and self.ssl_client_auth == "required")
-            refuse_if_open(
-                f"the broker's listener {listener.name}",
-                listener.host,
-                is_protected=authenticates or restricts_anonymous,
-                is_allowed=self.allow_unauthenticated_access,
-                remedy="use SASL_SSL (docs/deployments/secure-broker.md)",
-            )
-
     def super_principals(self) -> set[str]:
         """Return the principals in `super.users`. Semicolons separate them, as certificate subjects contain commas."""
         return {each.strip() for each in self.super_users.split(";")} - {""}
@@ -311,4 +296,20 @@ class BrokerConfiguration(BaseModel):
             require_client_certificate=self.ssl_client_auth == "required",
             request_client_certificate=self.ssl_client_auth == "requested",
             refresh_seconds=1,
+        )
+
+
+def check_listeners(config: BrokerConfiguration) -> None:
+    """Raise `ConfigurationError` for a listener that would serve other machines without authentication."""
+    is_super_user = f"User:{ANONYMOUS}" in config.super_principals()
+    has_exemption = is_super_user or config.allow_everyone_if_no_acl_found
+    restricts_anonymous = config.authorizer_class_name is not None and not has_exemption
+    for listener in config.bound():
+        authenticates = listener.sasl or (listener.tls and config.ssl_client_auth == "required")
+        refuse_if_open(
+            f"the broker's listener {listener.name}",
+            listener.host,
+            is_protected=authenticates or restricts_anonymous,
+            is_allowed=config.allow_unauthenticated_access,
+            remedy="use SASL_SSL (docs/deployments/secure-broker.md)",
         )

@@ -28,7 +28,7 @@ from .apis.topics import AdminApis
 from .apis.transactions import TransactionApis
 from .apis.users import UserApis
 from .cluster.membership import Cluster, ProducerIds, repeat
-from .config import BrokerConfiguration, Listener
+from .config import BrokerConfiguration, Listener, check_listeners
 from .errors import StartConflictError
 from .groups.coordinator import Coordinators
 from .health import Health
@@ -127,7 +127,7 @@ class Broker:
     async def start(self) -> None:
         """Listen and join the cluster. Raises the errors of the metadata store, and `ConfigurationError`, also if the
         broker would serve other machines without authentication, or would ignore the namespace's ACLs."""
-        self.config.check_listeners()
+        check_listeners(self.config)
         try:
             self._gate.stops_readers = True
             await self._gate.check()

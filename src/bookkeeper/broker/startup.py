@@ -11,7 +11,7 @@ from ..runtime import Runtime
 from ..security.exposure import ALLOW_UNAUTHENTICATED
 from ..settings.security import BROKER_KEYS, refuse_ignored, repeated_security_settings
 from ..types import is_loopback
-from .config import BrokerConfiguration
+from .config import BrokerConfiguration, check_listeners
 from .metrics import http_server
 
 
@@ -30,7 +30,7 @@ def configure(values: Mapping[str, str], settings: ServerConfiguration) -> Broke
 
 def check_ports(runtime: Runtime, config: BrokerConfiguration, settings: ServerConfiguration) -> None:
     """Raise `ConfigurationError` if a listener or `metrics.address` would be open to other machines."""
-    config.check_listeners()
+    check_listeners(config)
     if config.metrics_address:
         http_server(runtime, config, settings, {})  # loads the tokens and key stores; never started
 

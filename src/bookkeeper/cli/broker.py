@@ -58,7 +58,9 @@ def broker(
     with failing_on(ConfigurationError):
         where.cluster.sources.refuse_ignored_security()
         config = _settings(properties, override or [], port, settings)
-        config.check_listeners()  # before the store is contacted, which may be down
+        from ..broker.config import check_listeners
+
+        check_listeners(config)  # before the store is contacted, which may be down
     where.run(partial(_serve, config, settings), create=True)
 
 

@@ -133,13 +133,14 @@ async def _run(runtime: Runtime, path: Path, join: Path | None, options: NodeOpt
                 raise ConfigurationError(f"{directory.path} belongs to a cluster with join files: pass --join")
             plan = make_plan(runtime, directory, joined.options if joined else options)
             if options.broker:
+                from ..broker.config import check_listeners
                 from ..broker.startup import check_ports, configure
 
                 broker = configure(plan.broker_settings, plan.config)
                 if joined is None:
                     check_ports(runtime, broker, plan.config)
                 else:  # its certificates may not exist yet, and they protect `metrics.address`
-                    broker.check_listeners()
+                    check_listeners(broker)
             elif any(key.startswith(BROKER_PREFIX) for key in options.settings):
                 log.warning("the broker's settings have no effect without --broker")
             return await (joined.run(plan) if joined else run_node(runtime, plan))
