@@ -38,6 +38,7 @@ BOOKIES = tuple(BookieId(f"b{number}:3181") for number in (1, 2, 3))
 BROKER = ("host", 9092)
 BROKER_SETTINGS = {
     "listeners": "PLAINTEXT://host:9092",
+    "allowUnauthenticatedAccess": True,
     "group.initial.rebalance.delay.ms": 0,
     "offsets.topic.num.partitions": 1,
 }

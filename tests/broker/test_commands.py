@@ -37,7 +37,7 @@ def test_the_example_consumes_what_it_produced(tmp_path):
 
 def test_the_manual_lists_every_setting():
     page = (DOCS / "settings.md").read_text()
-    keys = [f"`broker.{name.replace('_', '.')}`" for name in BrokerConfiguration.model_fields]
+    keys = [f"`broker.{field.alias}`" for field in BrokerConfiguration.model_fields.values()]
     assert [key for key in keys if key not in page] == []
 
 

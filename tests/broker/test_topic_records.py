@@ -20,6 +20,7 @@ from bookkeeper.config import ServerConfiguration
 from bookkeeper.console.service import ConsoleOptions, serve_console
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.streams.topics.acls import Acl, Operation, PatternType, ResourceType
+from bookkeeper.testing import EmbeddedCluster
 from tests.support.browser import chromium
 from tests.support.monitored import view
 from tests.support.schema_registry import SchemaRegistry
@@ -55,6 +56,14 @@ def produce(cluster, topic, records):
             producer.produce(topic, **record)
         assert producer.flush(120) == 0
     wait_until(lambda: len(consumed(cluster.uri, topic)) == before + len(records), "the records")
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    """Its brokers have an authorizer, because `registry` stores ACLs."""
+    authorizer = {"authorizer.class.name": "StandardAuthorizer", "super.users": "User:ANONYMOUS"}
+    with EmbeddedCluster(3, brokers=2, broker_settings={"num.partitions": 2} | authorizer) as running:
+        yield running
 
 
 @pytest.fixture(scope="module")

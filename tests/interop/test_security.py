@@ -16,6 +16,7 @@ from tests.support.kdc import kdc  # noqa: F401
 from tests.support.secured import DIGEST_JAAS, PATIENT, ROLES, SASL_BOOKIE, sasl_client
 
 AREA = "Security"
+OPTIONAL_TLS = {"tlsRequired": "false"}
 both_directions = pytest.mark.parametrize("kind", [JAVA, OURS])
 
 
@@ -126,7 +127,9 @@ async def test_roles(check, pki):
 @both_directions
 async def test_digest_md5(check, sasl, pki):
     refused = {"wrong password": sasl | {"saslJaasClientSectionName": "WrongPassword"}}
-    await check(pki.bookie_settings() | sasl | SASL_BOOKIE, [sasl, sasl | pki.client_settings()], refused)
+    await check(
+        pki.bookie_settings() | OPTIONAL_TLS | sasl | SASL_BOOKIE, [sasl, sasl | pki.client_settings()], refused
+    )
 
 
 @verifies(AREA, "GSSAPI with keytabs, with and without TLS")
@@ -136,7 +139,7 @@ async def test_gssapi(check, sasl, pki, kind, request):
     for its own host. Only that failure, which never reaches the bookie, is retried."""
     realm = request.getfixturevalue("kdc")
     good = sasl | {"saslJaasClientSectionName": "Kerberos"}
-    bookie = pki.bookie_settings() | good | SASL_BOOKIE | {"saslJaasBookieSectionName": "KerberosBookie"}
+    bookie = pki.bookie_settings() | OPTIONAL_TLS | good | SASL_BOOKIE | {"saslJaasBookieSectionName": "KerberosBookie"}
     refused = {"does not allow": sasl | {"saslJaasClientSectionName": "KerberosGuest"}}
     for retries in (2, 1, 0):
         before = realm.unknown_services()

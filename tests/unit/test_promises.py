@@ -73,7 +73,7 @@ def test_lists_name_settings_that_exist_and_each_in_one_list_only() -> None:
 
 
 def test_what_is_off_is_not_refused() -> None:
-    off = {"permittedStartupUsers": "", "journalWriteData": "true", "journalDirectories": "j", "ledgerDirectories": "l"}
+    off = {"permittedStartupUsers": "", "journalWriteData": "true"}
     validate(ServerConfiguration.from_mapping({**off, "tlsProviderFactoryClass": "", "httpServerEnabled": "false"}))
 
 

@@ -19,7 +19,7 @@ import typer
 from ..bookie.bookie import Bookie, ExitCode
 from ..bookie.host import engine_marker
 from ..bookie.host.identity import identify
-from ..bookie.host.validate import validate
+from ..bookie.host.validate import check_directories_are_named
 from ..bookie.repair.peers import Peers
 from ..bookie.storage.engines import engine_on_disk
 from ..config import ServerConfiguration
@@ -126,7 +126,7 @@ def bookie(
     with _invalid_settings():
         sources.require_one_bookie()
         check_data_is_not_elsewhere(sources, config, overrides)
-        validate(config)
+        check_directories_are_named(config)
     if instances is None:
         raise typer.Exit(int(run_server(lambda runtime: _serve(runtime, config, sources.file))))
     command = ["bookie", *(("--conf", str(conf)) if conf else ()), "--log-level", level, "--log-format", log_format]

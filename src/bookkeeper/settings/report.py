@@ -15,7 +15,7 @@ from ..bookie.host import engine_marker, substitutes
 from ..bookie.host.directories import Directories
 from ..bookie.host.identity import identify
 from ..bookie.host.mounts import check_mounts
-from ..bookie.host.validate import check_user, validate, warn
+from ..bookie.host.validate import check_directories_are_named, check_user, validate, warn
 from ..bookie.storage.engines import EXPLICIT_LAC_JOURNAL, EngineChoice, choose_engine, has_packed_fences, java_class
 from ..bookie.storage.interleaved import is_index_lost
 from ..config import IGNORED_KEYS, ClientConfiguration, ServerConfiguration, StoreSettings, is_secret
@@ -114,6 +114,8 @@ async def examine(runtime: Runtime, sources: SettingsSources, *, defaults: bool)
             f"Java refuses to start while {path} replaces {root}: run `bookkeeper disks restore` or `disks remove`"
         )
     report.ignored = [key for key, value in sources.values.items() if value and key in IGNORED_KEYS | WITHOUT_EFFECT]
+    with report.step():
+        check_directories_are_named(config)
     with report.step():
         validate(config)
         warn(config)

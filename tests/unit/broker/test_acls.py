@@ -266,9 +266,12 @@ async def test_all_denials_are_counted_and_their_log_is_bounded(k, monkeypatch):
 
 
 @simulated()
-async def test_acls_are_off_by_default_and_cannot_be_enabled_beside_release_0_2_0(k):
-    await grant_only(k, "-all topic *")
+async def test_without_an_authorizer_any_acl_denies_all_and_release_0_2_0_prevents_enabling_one(k):
     assert not (await k.create())["error_code"]
+    await grant_only(k, "all topic *")
+    assert (await k.create("other"))["error_code"] == Code.TOPIC_AUTHORIZATION_FAILED
+    await grant_only(k)
+    assert not (await k.create("other"))["error_code"]
     await k.register_old_broker()
     with pytest.raises(OldBrokerError):
         await Broker(k.ns, BrokerConfiguration.from_mapping({"authorizer.class.name": "StandardAuthorizer"})).start()

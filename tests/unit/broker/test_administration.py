@@ -172,7 +172,7 @@ async def test_topics_are_created_altered_and_deleted(k):
     assert [each.name for each in await topics.list()] == ["t"]
 
 
-@simulated()
+@simulated(authorizer_class_name="StandardAuthorizer")
 async def test_acls_and_users_are_stored_listed_and_removed(k):
     read, write = (Acl("User:a", each, ResourceType.TOPIC, "t") for each in (Operation.READ, Operation.WRITE))
     await k.ns.acls.add([write, read])
@@ -180,7 +180,7 @@ async def test_acls_and_users_are_stored_listed_and_removed(k):
         await k.ns.acls.add([read._replace(principal="User:b"), read._replace(resource_name="t*")])
     assert await k.ns.acls.list() == [read, write]
     await k.ns.acls.remove(await k.ns.acls.list(AclFilter(operation=Operation.READ)))
-    assert (await k.ns.acls.list(), len(await k.ns.acls.unenforced_at())) == ([write], 1)
+    assert (await k.ns.acls.list(), len(await k.ns.acls.unenforced_at())) == ([write], 0)
 
     with pytest.raises(InvalidArgumentError):
         await k.ns.users.set_password("a", b"secret", iterations=1)

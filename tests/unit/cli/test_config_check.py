@@ -201,6 +201,12 @@ def test_the_files_of_a_node_of_the_last_release_show_what_will_change():
     assert ("--status-address" in result.stdout, "autoRecoveryDaemonEnabled" in result.stdout) == (True, False)
 
 
+def test_unnamed_directories_fail_the_check():
+    Path("bk.conf").write_text(BASE.replace("ledgerDirectories=l", ""))
+    result = CliRunner().invoke(app, ["config", "check", "--conf", "bk.conf"], catch_exceptions=False)
+    assert (result.exit_code, "keeps its data with ledgerDirectories=/tmp/bk-data" in result.stderr) == (1, True)
+
+
 def test_a_default_directory_causes_a_warning(caplog):
     warn(ServerConfiguration(journalDirectories=["/tmp/chosen"]))
     (warning,) = caplog.messages

@@ -28,10 +28,20 @@ _DATA_KEYS = ("journalDirectories", "ledgerDirectories")
 
 def validate(config: ServerConfiguration) -> None:
     """Check that the settings are consistent with each other. Raises `ConfigurationError` for the first problem."""
-    for check in (_network, _journal, _integrity, _unnamed_directories, _directories, _disks, _compaction):
+    for check in (_network, _journal, _integrity, _directories, _disks, _compaction):
         problem = check(config)
         if problem is not None:
             raise ConfigurationError(problem)
+
+
+def check_directories_are_named(config: ServerConfiguration) -> None:
+    """Raises `ConfigurationError` if a bookie would keep its data in Java's default directories."""
+    if unset := [key for key in _DATA_KEYS if key not in config.model_fields_set]:
+        former = " and ".join(f"{key}={getattr(config, key)[0]}" for key in unset)
+        raise ConfigurationError(
+            f"set {' and '.join(unset)}, because a reboot or a cleanup can empty the default in /tmp. A bookie that "
+            f"has already run with that default keeps its data with {former}"
+        )
 
 
 def check_user(config: ServerConfiguration, user: str) -> None:
@@ -79,17 +89,6 @@ def _integrity(config: ServerConfiguration) -> str | None:
     if config.dataIntegrityStampMissingCookies:
         return "dataIntegrityStampMissingCookies=true does nothing without dataIntegrityChecking=true: set both"
     return None
-
-
-def _unnamed_directories(config: ServerConfiguration) -> str | None:
-    unset = [key for key in _DATA_KEYS if key not in config.model_fields_set]
-    if not unset:
-        return None
-    former = " and ".join(f"{key}={getattr(config, key)[0]}" for key in unset)
-    return (
-        f"set {' and '.join(unset)}, because a reboot or a cleanup can empty the default in /tmp. A bookie that has "
-        f"already run with that default keeps its data with {former}"
-    )
 
 
 def _directories(config: ServerConfiguration) -> str | None:

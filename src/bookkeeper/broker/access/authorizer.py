@@ -151,7 +151,7 @@ class Authorizer:
         self.unenforced = asyncio.Event()
         """Set while there are ACLs although they are not `enabled`. Every request is denied then."""
         self._stored: StoredAcls | None = None
-        self.namespace = namespace
+        self._namespace = namespace
         self._allow_unlisted = config.allow_everyone_if_no_acl_found
         self._refreshing = asyncio.Lock()
         self._logged: set[str] = set()
@@ -163,7 +163,7 @@ class Authorizer:
         if self.unenforced.is_set():
             raise ConfigurationError(UNENFORCED)
         if self.enabled:
-            await exclude_old_brokers(self.namespace, Feature.ACLS)
+            await exclude_old_brokers(self._namespace, Feature.ACLS)
             if not (self.acls or self.super_users or self._allow_unlisted):
                 log.warning("there are no ACLs and no super.users, so all clients are denied: see `bookkeeper acl add`")
         elif self.super_users:
@@ -171,7 +171,7 @@ class Authorizer:
 
     async def follow(self) -> None:
         """Apply each change of the stored ACLs, until cancelled."""
-        async with aclosing(self.namespace.context.tree.watch(self.store.path)) as changes:
+        async with aclosing(self._namespace.context.tree.watch(self.store.path)) as changes:
             async for _ in changes:
                 await self.refresh()
 
@@ -197,13 +197,17 @@ class Authorizer:
             self.unenforced.clear()
 
     @property
+    def namespace(self) -> Namespace:
+        return self._namespace
+
+    @property
     def version(self) -> object:
         """A value that changes whenever a decision may."""
-        return self.index, self.namespace.context.gate.new_topics
+        return self.index, self._namespace.context.gate.new_topics
 
     def is_closed(self, kind: ResourceType, name: str) -> bool:
         """Return whether this is a topic that a restore has brought back without the ACLs that protected it."""
-        return name in self.namespace.context.gate.new_topics and kind == TOPIC
+        return name in self._namespace.context.gate.new_topics and kind == TOPIC
 
     def deny(self, client: _Client, operation: Operation, kind: ResourceType, name: str) -> KafkaError:
         """Count and log a denial, and return the client's error."""
@@ -213,7 +217,7 @@ class Authorizer:
             text += ", which is newer than the restored ACLs: review them, then run `bookkeeper metadata resume-gc`"
         elif self.unenforced.is_set():
             text += f", because {UNENFORCED}"
-        if (period := self.namespace.context.runtime.now() // LOG_SECONDS) != self._log_period:
+        if (period := self._namespace.context.runtime.now() // LOG_SECONDS) != self._log_period:
             self._log_period, self._logged = period, set()
         if is_new := text not in self._logged and len(self._logged) < MAX_LOGGED:
             self._logged.add(text)

@@ -65,5 +65,4 @@ def test_directories_whose_files_do_not_mix_are_accepted(roots: tuple[str, ...])
 def test_settings_that_may_lose_entries_need_data_integrity_checking(key: str, value: str) -> None:
     with pytest.raises(ConfigurationError, match=f"{key}.*dataIntegrityChecking=true"):
         validate(ServerConfiguration.from_mapping({key: value}))
-    directories = {"journalDirectories": "/j", "ledgerDirectories": "/l"}
-    validate(ServerConfiguration.from_mapping({key: value, "dataIntegrityChecking": "true", **directories}))
+    validate(ServerConfiguration.from_mapping({key: value, "dataIntegrityChecking": "true"}))

@@ -209,7 +209,7 @@ async def rig(directory: Path, *, alone: bool = False, **settings: Any) -> Async
     await init_cluster(runtime)
     driver = open_driver(METADATA_URI, runtime)
     await driver.open()
-    config = bookie_config(directory, **{"localScrubRateLimit": 0, **settings})
+    config = bookie_config(directory, **{"localScrubRateLimit": 0, "localScrubRateByBytes": 0, **settings})
     runtime.files.makedirs(f"{directory}/ledgers/current")
     storage = DbLedgerStorage(runtime, config)
     await storage.open()
@@ -454,7 +454,7 @@ async def test_scrubs_that_are_cut_short_still_reach_every_ledger(tmp_path, monk
     [
         ({"localScrubInterval": 100}, ["pause", "run", "pause", "run"]),
         ({"localScrubInterval": 100, "localConsistencyCheckOnStartup": True}, ["run", "pause", "run", "pause"]),
-        ({"localConsistencyCheckOnStartup": True}, ["run"]),
+        ({"localScrubInterval": 0, "localConsistencyCheckOnStartup": True}, ["run"]),
     ],
 )
 async def test_scrubs_follow_the_configured_schedule(
@@ -488,5 +488,6 @@ async def test_scrubs_follow_the_configured_schedule(
         assert r.stats.runTime.succeeded + r.stats.runTime.failed == done.count("run")
 
 
-def test_scrubbing_is_off_by_default(tmp_path: Path) -> None:
-    assert not scrubbing_enabled(bookie_config(tmp_path))
+def test_scrubbing_is_on_unless_it_is_turned_off(tmp_path: Path) -> None:
+    assert scrubbing_enabled(bookie_config(tmp_path))
+    assert not scrubbing_enabled(bookie_config(tmp_path, localScrubInterval=0))

@@ -22,6 +22,9 @@ from ..simulation import Simulation
 
 USERS = 4
 
+AUTHORIZER = {"authorizer.class.name": "StandardAuthorizer", "super.users": "User:ANONYMOUS"}
+"""With these settings, brokers serve the simulation's clients whatever the ACLs are."""
+
 
 def _generation(number: int) -> StoredAcls:
     users = range(USERS if number else 0)

@@ -34,7 +34,7 @@ from ...checkers.leaks import check_leaks
 from ...faults.disks import FULL, ONLY_RESERVE, leave_free
 from ..broker.brokers import SimulatedBrokers
 from ..broker.client import RETRIABLE, KafkaClient, KafkaRecord, encode_batch
-from ..broker.formats import FormatSwitch
+from ..broker.formats import AUTHORIZER, FormatSwitch
 from ..broker.members import SETTINGS, ConsumerProtocolGroup
 from ..broker.producer import SimulatedProducer
 from ..broker.requests import GROUP, PARTITIONS, REJOIN, RequestFailed, checked, join_group
@@ -68,7 +68,7 @@ class BrokerWorkload(Preset):
         super().__init__(sim)
         sim.world.options = replace(sim.world.options, buggify=self.rng.choice([0.0, 1.0, 4.0]))
         settings = {"tail.cache.bytes": self.rng.choice([0, 2000, 1 << 20]), "log.retention.check.interval.ms": 1000}
-        self.brokers = SimulatedBrokers(sim, 3, settings | SETTINGS)
+        self.brokers = SimulatedBrokers(sim, 3, settings | SETTINGS | AUTHORIZER)
         self.members = ConsumerProtocolGroup(
             "h", sim.world.rng_for("members"), lambda: asyncio.get_running_loop().time(), self.counts
         )
