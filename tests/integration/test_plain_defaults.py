@@ -3,14 +3,17 @@
 import asyncio
 import os
 from contextlib import asynccontextmanager
+from unittest.mock import Mock
 
 import pytest
 
 import bookkeeper
 from bookkeeper.bookie.host.engine_marker import ENGINE_MARKER
 from bookkeeper.bookie.storage.engines import DB, java_class
+from bookkeeper.cli.shell.offline import engines
 from bookkeeper.runtime.ports import free_port
 from tests.chaos.process import Process, until
+from tests.support.cli import command
 from tests.support.commands import run_command
 from tests.support.joined import COMMAND
 
@@ -70,7 +73,7 @@ async def test_it_keeps_to_loopback_and_its_backups_restore_a_lost_store(tmp_pat
         assert [entry.data for entry in await read.read(0, 0)] == [b"kept"]
 
 
-async def test_java_is_blocked_until_the_file_itself_names_the_engine(tmp_path):
+async def test_java_is_blocked_until_the_file_itself_names_the_engine(tmp_path, monkeypatch):
     bookie = PlainBookie(tmp_path)
     await run("metadata", "init", "--uri", bookie.uri)
     for variables in {}, {"BK_ledgerStorageClass": java_class(DB)}:
@@ -80,6 +83,13 @@ async def test_java_is_blocked_until_the_file_itself_names_the_engine(tmp_path):
     async with bookie.serving():
         assert not bookie.marker.exists()
     await run("shell", "convert-to-interleaved-storage", "--conf", bookie.conf)
+    assert bookie.marker.exists()
+    del bookie.settings["ledgerStorageClass"]
+    async with bookie.serving():
+        assert not bookie.marker.exists()
+
+    monkeypatch.setattr(engines, "convert", Mock(side_effect=InterruptedError))
+    await command("shell", "convert-to-db-storage", "--conf", bookie.conf, code=1)
     assert bookie.marker.exists()
 
 

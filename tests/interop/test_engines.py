@@ -13,6 +13,7 @@ from tests.interop.support import peer
 from tests.interop.support.clients import expected
 from tests.interop.support.cluster import JAVA, OURS, SETTINGS
 from tests.interop.support.report import verifies
+from tests.support import cli
 from tests.support.waiting import until
 
 ENTRIES = 1100
@@ -105,6 +106,7 @@ async def test_conversions(new_cluster, connect, tmp_path):
         await asyncio.to_thread(bookie.stop)
         await asyncio.to_thread(shell, bookie, command)
         bookie.configure(settings | changes)
+        await cli.command("config", "check", "--java", "--conf", bookie.conf)
         await asyncio.to_thread(bookie.start, kind)
         await workload.step()
 

@@ -56,6 +56,7 @@ def _convert(conf: Path | None, target: str, as_json: bool) -> None:
             bookie.check_directories(runtime)
             if target == DB:
                 await check_java_files(runtime, config, bookie.driver.ledgers, bookie.identity.bookie_id, print_notice)
+            engine_marker.update(runtime.files, bookie.directories.journal, blocked=True)  # Java accepts half an index
             converted = await _with_progress(runtime, lambda progress: convert(runtime, config, target, progress))
             blocked = engine_marker.java_misreads(Sources(conf).file, target)
             engine_marker.update(runtime.files, bookie.directories.journal, blocked=blocked)
@@ -73,7 +74,7 @@ def _convert(conf: Path | None, target: str, as_json: bool) -> None:
         print("No new index was needed")
     print(f"The directories are ready for ledgerStorageClass={java_class(target)}")
     if config.ledgerStorageClass != java_class(target):
-        print("Put that line in the bookie's settings before you start it")
+        print("Put that line in the bookie's settings before you start it. For Java, then run `config check --java`")
     if converted and target != DB:
         print("Once the bookie works, delete ledgers.backup and locations.backup in each index directory")
 
