@@ -64,6 +64,7 @@ READERS = {
     "bookie/storage/gc/store_guard.py": "a lower bound of its own sequence number; names a hold",
     "administration/backup/operations.py": "when a backup was taken, for display",
     "administration/backup/keeper.py": "when a backup was taken; delays the first after a start by an interval at most",
+    "administration/backup/standby.py": "compared with other machines' reports; a wrong clock adds a backup machine",
     "administration/backup/restore.py": "names a hold; compared for equality only",
     "metadata/records/driver.py": "names a hold",
     "metadata/records/restores.py": "a lower bound of the id block after a restore; known ids bound it too",

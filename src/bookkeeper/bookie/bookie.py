@@ -159,7 +159,6 @@ class Bookie:
         self.settings: LiveSettings = LiveSettings(config, predecessor.settings if predecessor else None)
         self.tls_contexts: list[TlsContext] = []
         """The TLS contexts whose certificate expiry `health` reports."""
-        self.ignored_security: list[str] = []  # for `health`; set by the command that loads the settings
         self.hangs = False
         """Whether shutdown timed out on a hung disk or thread. If so, the caller must exit the process."""
 
@@ -228,7 +227,6 @@ class Bookie:
             damaged_count=len(damaged),
             damaged=damaged[:LISTED_LEDGERS],
             changed_settings=self.settings.changed,
-            ignored_security=self.ignored_security or None,
             read_only_by="setting" if self._config.forceReadOnlyBookie else "operator" if parts.state.manual else "",
         )
 

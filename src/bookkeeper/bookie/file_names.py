@@ -17,6 +17,7 @@ Each configured directory keeps its data in the subdirectory `current`:
     CHECKED_LEDGERS                       see `checked_ledgers`
     LABEL                                 see `host.labels`
     run-bookkeeper-disks-unpack-fences.txn    see `host.fence_marker`
+    run-bookkeeper-config-check--java.txn     see `host.engine_marker`
     DIRTY, BOOKIE_STATUS, VERSION         see `host.dirty`, `host.status_file`, `host.cookies`
 
 Ids are lower-case hexadecimal without leading zeros.
@@ -45,7 +46,8 @@ CHECKED_LEDGERS = "CHECKED_LEDGERS"
 REPLACES_FILE = "REPLACES"
 STATUS_FILE = "BOOKIE_STATUS"
 JOURNAL_SUFFIX = ".txn"
-FENCE_MARKER = f"run-bookkeeper-disks-unpack-fences{JOURNAL_SUFFIX}"
+MARKER_PREFIX = "run-bookkeeper-"
+FENCE_MARKER = f"{MARKER_PREFIX}disks-unpack-fences{JOURNAL_SUFFIX}"
 LOG_SUFFIX = ".log"
 INDEX_SUFFIX = ".idx"
 """The suffix of the per-ledger index files of the sorted and interleaved engines."""
@@ -105,10 +107,9 @@ def journal_ids(names: Sequence[str]) -> list[int]:
 
 
 def journal_strays(names: Sequence[str]) -> list[str]:
-    """The names that have the journal suffix but no valid id, except `FENCE_MARKER`."""
-    return [
-        name for name in names if name.endswith(JOURNAL_SUFFIX) and name != FENCE_MARKER and not journal_ids([name])
-    ]
+    """The names that have the journal suffix but no valid id, except the markers that keep Java from starting."""
+    journals = [name for name in names if name.endswith(JOURNAL_SUFFIX) and not name.startswith(MARKER_PREFIX)]
+    return [name for name in journals if not journal_ids([name])]
 
 
 def mark_name(index: int, journals: int) -> str:

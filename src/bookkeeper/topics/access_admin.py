@@ -9,7 +9,7 @@ import builtins
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from ..errors import NotFoundError
+from ..errors import ConfigurationError, NotFoundError
 from ..streams.features import Feature
 from ..streams.operations import Streams
 from .acls import OPERATIONS, WILDCARD, Acl, AclFilter, Acls, InvalidAclError, Operation, PatternType, read_stored
@@ -43,6 +43,15 @@ def check_effective(acl: Acl) -> None:
         raise InvalidAclError(f"--host expects an IP address, a range such as 10.0.0.0/8, or *, not {acl.host!r}")
 
 
+async def require_authorizers(namespace: Streams) -> None:
+    """Raise `ConfigurationError` while a broker runs that would stop serving because of a new ACL."""
+    if lacking := [node.address for node in (await read_brokers(namespace)).values() if not node.acls]:
+        raise ConfigurationError(
+            f"the brokers at {', '.join(lacking)} have no authorizer, so they would not enforce the ACL: stop them, or "
+            "restart them with authorizer.class.name=StandardAuthorizer (docs/deployments/secure-broker.md)"
+        )
+
+
 class AclAdmin:
     """The ACLs that brokers enforce on Kafka clients. Each change is atomic."""
 
@@ -59,11 +68,14 @@ class AclAdmin:
         """Store the ACLs that do not exist yet.
 
         Raises `InvalidAclError`, also for an ACL that could never match a request; `TopicLimitError`; `OldBrokerError`
-        for an address range while a broker that would ignore it is running.
+        for an address range while a broker that would ignore it is running; `ConfigurationError` while a broker
+        without an authorizer is running.
         """
         valid = [Acl.from_codes(*acl) for acl in acls]
         for acl in valid:
             check_effective(acl)
+        if valid:
+            await require_authorizers(self._namespace)
         await self._store.add(valid)
 
     async def remove(self, acls: Iterable[Acl]) -> None:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 
-from ...errors import BookKeeperError
+from ...errors import BookKeeperError, ConfigurationError
+from ...topics.access_admin import require_authorizers
 from ...topics.acls import (
     Acl,
     AclFilter,
@@ -57,6 +58,7 @@ class AclApis:
     async def create_acls(self, request: Request[wire.CreateAclsRequest]) -> Message:
         try:
             self._check(request.access, Operation.ALTER)
+            await self._check_other_brokers()
             outcomes = await paced(_validated, request.body["creations"])
             try:
                 await self._add(request.access, outcomes)
@@ -67,6 +69,12 @@ class AclApis:
         except BookKeeperError as error:
             return {"results": [_failure(error)] * len(request.body["creations"])}
         return {"results": [_SUCCESS if isinstance(each, Acl) else each.fields() for each in outcomes]}
+
+    async def _check_other_brokers(self) -> None:
+        try:
+            await require_authorizers(self._authorizer.namespace)
+        except ConfigurationError as error:
+            raise KafkaError(Code.SECURITY_DISABLED, str(error)) from None
 
     async def _add(self, access: Access, outcomes: Iterable[Acl | KafkaError]) -> None:
         await self._authorizer.store.add(valid := [each for each in outcomes if isinstance(each, Acl)])

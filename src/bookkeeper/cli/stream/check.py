@@ -17,6 +17,7 @@ from ..logs import log_warnings
 from ..options import JsonOption, duration_option
 from ..output import (
     EXIT_ERROR,
+    cli_errors,
     counted,
     print_error,
     print_json,
@@ -117,6 +118,8 @@ def maintain(
     target = at.target()
     if every is not None:  # nothing else tells what was deleted
         log_warnings()
+        with cli_errors():
+            at.cluster.sources.refuse_ignored_security()
         logging.getLogger("bookkeeper.streams").setLevel(logging.INFO)
 
     async def work(namespace: Namespace, _: Runtime) -> Maintained | int:
