@@ -101,6 +101,7 @@ API = {
             "bookkeeper.Compacted",
             "bookkeeper.StreamSchema",
             "bookkeeper.RetentionMode",
+            "bookkeeper.OffloadedFiles",
             "bookkeeper.Retained",
             "bookkeeper.CheckedSegment",
             "bookkeeper.Maintained",

@@ -38,6 +38,7 @@ from .startup import (
     check_bookie_port,
     check_clients,
     check_http,
+    check_index_library,
     listen_host,
     with_defaults,
     with_dependent_defaults,
@@ -153,6 +154,8 @@ async def _check_servers(runtime: Runtime, given: ServerConfiguration, report: R
     host = await listen_host(runtime, given)
     config = with_dependent_defaults(given, host)
     report.changed_defaults += [*changed_defaults(config, host), *changed_http_defaults(given, config)]
+    with report.step():
+        check_index_library(host)
     with report.step():
         check_bookie_port(config, host)
     with report.step():

@@ -9,6 +9,7 @@ from ..config import ServerConfiguration
 from ..errors import ConfigurationError
 from ..metadata.uri import PULSAR_PREFIX
 from ..runtime import Runtime
+from ..runtime.key_value import missing_rocksdb
 from ..security.exposure import refuse_if_open
 from ..security.providers import SaslBookieProvider
 from ..security.settings import BookieSecurity, ClientSecurity
@@ -62,6 +63,13 @@ def check_bookie_port(config: ServerConfiguration, host: str) -> None:
         )
 
 
+def check_index_library(host: str) -> None:
+    """Raise `ConfigurationError` if a bookie that serves other machines would have to keep its index in SQLite."""
+    problem = missing_rocksdb()
+    if problem is not None and not is_loopback(host):
+        raise ConfigurationError(f"a bookie that listens beyond loopback needs RocksDB. {problem}")
+
+
 def check_http(runtime: Runtime, config: ServerConfiguration) -> None:
     """Raise `ConfigurationError` if the HTTP API or the metrics server is misconfigured, or would be open."""
     if config.httpServerEnabled:
@@ -98,6 +106,7 @@ async def checked_for_bookie(runtime: Runtime, config: ServerConfiguration) -> S
     """Return a bookie's settings with their dependent defaults, after all checks. Raises `ConfigurationError`."""
     host = await listen_host(runtime, config)
     config = with_dependent_defaults(config, host)
+    check_index_library(host)
     check_bookie_port(config, host)
     check_http(runtime, config)
     await check_clients(runtime, config)

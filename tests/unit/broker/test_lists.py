@@ -19,6 +19,7 @@ from bookkeeper.topics.credentials import Credential, Credentials
 from bookkeeper.topics.growth import Growths
 from bookkeeper.topics.lists import LargeTable
 from bookkeeper.topics.parts import bucket_of, parts_directory
+from bookkeeper.topics.revocations import UnsavedRevocation
 from bookkeeper.topics.upgrade import lists_of, upgrade_namespace
 from tests.support.formats import forget_format_level
 
@@ -120,7 +121,8 @@ async def test_a_reader_never_sees_half_of_a_change(ns, monkeypatch):
     async def overtaken(paths):
         monkeypatch.undo()
         first = await read(paths[:5])
-        await writer.discard(map(acl, range(1, 20)))
+        with pytest.raises(UnsavedRevocation, match="is in effect"):  # this cluster has no bookies or backups
+            await writer.discard(map(acl, range(1, 20)))
         return first + await read(paths[5:])
 
     monkeypatch.setattr(ns.context.tree, "get_fresh", overtaken)

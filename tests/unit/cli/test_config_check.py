@@ -1,5 +1,6 @@
 """`bookkeeper config check`."""
 
+import asyncio
 import json
 import os
 import shutil
@@ -12,7 +13,10 @@ from bookkeeper.bookie.file_names import FENCE_MARKER
 from bookkeeper.bookie.host.validate import warn
 from bookkeeper.cli.app import app
 from bookkeeper.config import ServerConfiguration
+from bookkeeper.errors import ConfigurationError
 from bookkeeper.metadata.formats.cookie import Cookie, encode_cookie
+from bookkeeper.runtime.real import RealRuntime
+from bookkeeper.settings import startup
 from bookkeeper.settings.sources import NODE_HEADER, NODE_IGNORED
 from tests.support.certificates import Pki
 
@@ -158,6 +162,16 @@ def test_one_run_names_each_setting_that_a_file_from_java_lacks():
     assert all(word in bookie for word in ("the bookie", "certsDir", "allowUnauthenticatedAccess=true"))
     assert all(word in http for word in ("the HTTP API", "httpServerHost", "allowUnauthenticatedAccess=true"))
     assert check(java + "allowUnauthenticatedAccess=true", "--java").exit_code == 0
+
+
+def test_without_rocksdb_only_a_bookie_on_loopback_starts(monkeypatch):
+    monkeypatch.setattr(startup, "missing_rocksdb", lambda: "rocksdict is not installed")
+    assert check(DB).exit_code == 0
+    remote = check(DB + "advertisedAddress=192.0.2.1\nallowUnauthenticatedAccess=true")
+    assert (remote.exit_code, "beyond loopback needs RocksDB" in remote.output) == (1, True)
+    settings = ServerConfiguration(advertisedAddress="192.0.2.1", allowUnauthenticatedAccess=True)
+    with pytest.raises(ConfigurationError, match="beyond loopback needs RocksDB"):
+        asyncio.run(startup.checked_for_bookie(RealRuntime(), settings))
 
 
 def test_each_changed_default_is_named_until_the_file_decides_it(tmp_path):

@@ -84,7 +84,9 @@ def back_up(tmp_path, uri):
 def test_it_waits_for_the_store_keeps_private_backups_and_stops_on_sigterm(tmp_path):
     directory, uri = tmp_path / "node" / "backups", f"sqlite://{tmp_path}/old.db"
     with keeping(directory, uri, "--log-format", "json") as process:
-        assert "it will be retried" in json.loads(process.stderr.readline())["message"]
+        copy, backup = sorted(json.loads(process.stderr.readline())["message"] for _ in range(2))  # in either order
+        assert copy.startswith("cannot copy the ACLs and users, and will keep trying")
+        assert backup.startswith("no backup was taken, and it will be retried")
         assert not (tmp_path / "old.db").exists()
         assert newest_backup_ms(RealFiles(), str(directory)) is None
         assert "another process keeps backups" in run("backup", directory, "--every", "1", "-u", uri, code=1)

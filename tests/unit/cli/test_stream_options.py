@@ -1,7 +1,6 @@
 """Keys, relative starts, hints and progress of `bookkeeper stream`, and what other environments are told."""
 
 import ast
-import importlib.util
 import os
 import pty
 import subprocess
@@ -114,15 +113,6 @@ def test_append_shows_progress_on_a_terminal(cluster):
 def test_help_and_suggestions():
     assert "'stream'" in CliRunner().invoke(app, ["streams"]).output
     assert "bool" not in CliRunner().invoke(app, ["stream", "append", "-h"]).output
-
-
-@pytest.mark.parametrize("command", [["bookie"], ["localbookie"]])
-def test_without_rocksdict_a_bookie_says_what_is_missing(monkeypatch, command):
-    find = importlib.util.find_spec
-    monkeypatch.setattr(importlib.util, "find_spec", lambda name: None if name == "rocksdict" else find(name))
-    result = CliRunner().invoke(app, command)
-    assert result.exit_code
-    assert "need the package rocksdict" in result.stderr
 
 
 def test_the_blocking_api_refuses_green_threads(monkeypatch):
