@@ -19,6 +19,7 @@ _STATUSES = {
     exceptions.CommitFailedException: 409,
     exceptions.TableAlreadyExistsError: 409,
     exceptions.NamespaceAlreadyExistsError: 409,
+    exceptions.ForbiddenError: 403,
     ValueError: 400,
 }
 
@@ -32,10 +33,15 @@ class FaultyCatalog(ThreadingHTTPServer):
         self.session = 0
         """Only clients that have fetched their configuration since this changed are let in."""
         self.stages, self.takes_locations, self.defaults = True, True, {}
+        self.creates_namespaces = True
 
     def respond(self, method, path, body):
         match path[1:]:
+            case ["namespaces", namespace]:
+                return {"namespace": [namespace], "properties": self.catalog.load_namespace_properties(namespace)}
             case ["namespaces"]:
+                if not self.creates_namespaces:
+                    raise exceptions.ForbiddenError
                 self.catalog.create_namespace(tuple(body["namespace"]))
                 return body
             case ["namespaces", namespace, "tables"]:
@@ -85,9 +91,10 @@ class _Handler(BaseHTTPRequestHandler):
             result = {"error": {"message": f"status {status}", "type": kind, "code": status}}
         self.send_response(status)
         self.end_headers()
-        self.wfile.write(json.dumps(result).encode())
+        if self.command != "HEAD":
+            self.wfile.write(json.dumps(result).encode())
 
-    do_POST = do_GET  # noqa: N815
+    do_POST = do_HEAD = do_GET  # noqa: N815
 
     def log_message(self, *_):
         pass

@@ -82,8 +82,8 @@ def create_table(catalog: Catalog, name: str, schema: Schema) -> Table:
     if isinstance(catalog, FolderCatalog):
         check_unused_folder(Storage(name), name)
         return catalog.create_table(name, schema, properties=dict(_PROPERTIES))
-    with _CREATING, suppress(exceptions.NamespaceAlreadyExistsError):
-        catalog.create_namespace(name.rpartition(".")[0])
+    with _CREATING:
+        _create_missing_namespace(catalog, name.rpartition(".")[0])
     taken = _taken_location(catalog, name, schema)
     try:
         location = taken and f"{taken}-{uuid.uuid4().hex[:12]}"
@@ -95,6 +95,17 @@ def create_table(catalog: Catalog, name: str, schema: Schema) -> Table:
             f"the folder {taken} has the files of another table, and the catalog refuses another one for {name} "
             f"({error}); delete those files, or choose another name"
         ) from None
+
+
+def _create_missing_namespace(catalog: Catalog, namespace: str) -> None:
+    """An account that may create tables need not be allowed to create a namespace, or even to look at one."""
+    try:
+        exists = catalog.namespace_exists(namespace)
+    except exceptions.ForbiddenError:
+        return
+    if not exists:
+        with suppress(exceptions.NamespaceAlreadyExistsError):
+            catalog.create_namespace(namespace)
 
 
 def _taken_location(catalog: Catalog, name: str, schema: Schema) -> str | None:
