@@ -6,7 +6,7 @@ import re
 import ssl
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from urllib.parse import unquote, urlsplit
+from urllib.parse import parse_qsl, unquote, urlsplit
 
 
 class SchemaRegistry:
@@ -14,6 +14,8 @@ class SchemaRegistry:
 
     def __init__(self, *, login=None, identity=None):
         self.schemas, self.subjects, self.failures = [], {}, 0
+        self.in_other_contexts = {}
+        """Schemas by subject and id, which only a request with that subject finds."""
         self._authorization = login and f"Basic {base64.b64encode(login.encode()).decode()}"
         self._server = ThreadingHTTPServer(("127.0.0.1", 0), _Handler)
         self._server.registry = self
@@ -33,13 +35,17 @@ class SchemaRegistry:
         self._thread.join()
         self._server.server_close()
 
-    def respond(self, path, authorization, body):
+    def respond(self, target, authorization, body):
+        path = urlsplit(target).path
+        subject = dict(parse_qsl(urlsplit(target).query)).get("subject")
         if self.failures:
             self.failures -= 1
             return 503, {"error_code": 50301, "message": "Unavailable"}
         if authorization != self._authorization:
             return 401, {"error_code": 401, "message": "Unauthorized"}
         if found := re.fullmatch(r"/schemas/ids/(\d+)", path):
+            if schema := self.in_other_contexts.get((subject, int(found[1]))):
+                return 200, schema
             if not 0 < int(found[1]) <= len(self.schemas):
                 return 404, {"error_code": 40403, "message": "Schema not found"}
             return 200, self.schemas[int(found[1]) - 1]
@@ -64,7 +70,7 @@ class SchemaRegistry:
 class _Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         body = json.loads(self.rfile.read(int(self.headers.get("Content-Length", 0))) or "null")
-        status, response = self.server.registry.respond(urlsplit(self.path).path, self.headers["Authorization"], body)
+        status, response = self.server.registry.respond(self.path, self.headers["Authorization"], body)
         data = json.dumps(response).encode()
         self.send_response(status)
         self.send_header("Content-Type", "application/vnd.schemaregistry.v1+json")

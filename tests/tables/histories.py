@@ -27,6 +27,7 @@ from .clock import DAY
 from .crashes import Crash
 from .outside.delta_owner import DeltaOwner
 from .outside.faulty_catalog import LOST_RESPONSE
+from .registry_keys import avro_key, protobuf_key
 from .test_change_events import event, wrapped
 from .test_identity import share_folder
 from .test_personal_data import files_with
@@ -34,11 +35,16 @@ from .test_personal_data import files_with
 EVENTS, ERASE_DAYS, MAX_TABLES = 24, 9, 3
 PLACES = ("delta", "sql", "delta", "rest", "delta", "folder", "sql")
 ENCODINGS = (
-    lambda key: wrapped(id=({"type": "int32"}, key)),
-    lambda key: wrapped(id=({"type": "int64"}, key)),
-    lambda key: f'{{"id":{key}}}',
-    lambda key: f'{{"schema": null, "payload": {{"id": {key}}}}}',
+    lambda _, key: wrapped(id=({"type": "int32"}, key)),
+    lambda _, key: wrapped(id=({"type": "int64"}, key)),
+    lambda _, key: f'{{"id":{key}}}',
+    lambda _, key: f'{{"schema": null, "payload": {{"id": {key}}}}}',
 )
+FRAMED_ENCODINGS = (
+    lambda registry, key: avro_key(registry, id=("long", key)),
+    lambda registry, key: protobuf_key(registry, id=("int32", key)),
+)
+KEYS = range(12)
 SPELLINGS = ("{days} days", "interval {days} days", "INTERVAL {hours} HOURS", "{days} days 1 hour -60 minutes")
 
 
@@ -75,8 +81,9 @@ class Table:
 
 
 class History:
-    def __init__(self, seed, pipeline, lake, clock, fuse, monkeypatch, shard):
+    def __init__(self, seed, pipeline, lake, clock, fuse, monkeypatch, shard, registry):
         self.dice = dice = random.Random(seed)
+        self.registry = registry
         self.pipeline, self.lake, self.clock, self.fuse, self.monkeypatch = pipeline, lake, clock, fuse, monkeypatch
         self.place, self.root = PLACES[seed % len(PLACES)], pipeline.table
         self.root.mkdir()
@@ -84,11 +91,17 @@ class History:
         pipeline.format, mode = "delta" if self.is_delta else "iceberg", dice.choice(["latest"] * 3 + ["append"])
         self.options = {"mode": mode, "debezium": mode == "latest" and dice.random() < 0.6, "retry_timeout": 30}
         self.options |= {"catalog": self.place} if self.in_catalog else {}
+        self.encodings = ENCODINGS
+        if mode == "latest" and dice.random() < 0.35:  # each task's client for the registry takes a while to start
+            self.options["registry"] = registry.url
+            self.encodings += FRAMED_ENCODINGS * 2
         self.remembered = {"omit": "email", "history": dice.choice([900, DAY, 3 * DAY])}
         self.remembered |= {"updates": dice.choice(UPDATES)} if mode == "latest" else {}
         self.remembered |= {"erase_after": ERASE_DAYS * DAY if dice.random() < 0.8 else float("inf")}
         shard(dice.choice([1, 1, 3]))
-        self.records, self.prefixes, self.encoding = [], [0], dice.choice(ENCODINGS)
+        self.records, self.prefixes, self.encoding = [], [0], dice.choice(self.encodings)
+        self.source_tables = dice.choice([1, 2, 3])
+        """The partitions of the database's table. Only the first has rows at the start."""
         self.tables, self.names = (
             [],
             (f"shop{seed}.t{n}" if self.in_catalog else self.root / f"t{n}" for n in range(99)),
@@ -236,7 +249,8 @@ class History:
         events |= {self.delete_row: 2, self.rewrite: 1, self.expire: 1}
         events |= {self.overwrite_commit: 3} if self.is_delta else {self.branch: 1.5}
         events |= {self.throttle: 2, self.expire_credentials: 1} if self.place == "rest" else {}
-        events |= {self.change_converter: 2, self.use_text_keys: 0.1} if self.options["debezium"] else {}
+        events |= {self.change_converter: 2, self.use_text_keys: 0.1} if self.options["mode"] == "latest" else {}
+        events |= {self.truncate: 2} if self.options["debezium"] else {}
         (chosen,) = self.dice.choices(list(events), list(events.values()))
         self.trace.append(f"{chosen.__name__}{' during a batch' * bool(report.lag)}")
         self.counts[chosen.__name__] += 1
@@ -277,23 +291,36 @@ class History:
 
     def send(self):
         batches = [], []
-        for key in self.dice.choices(range(12), k=self.dice.randint(1, 9) if self.records else 12):
+        keys = KEYS if self.records else KEYS[:: self.source_tables]
+        for key in self.dice.choices(keys, k=self.dice.randint(1, 9) if self.records else 12):
             n = None if self.records and self.dice.random() < 0.25 else len(self.records)
             row = None if n is None else {"n": n, "secret": f"secret-{n}-", "email": "private"}
-            value = event("u" if row else "d", len(self.records), **row or {}) if self.options["debezium"] else row
-            batches[key % 2].append((self.encoding(key) if self.options["debezium"] else str(key), value))
+            is_event = self.options["debezium"]
+            value = self.event("u" if row else "d", key % self.source_tables, row) if is_event else row
+            batches[key % 2].append((self.encoding(self.registry, key), value))
             self.records.append((key, n))
         for partition, records in enumerate(batches):
             if records:
                 self.pipeline.send(*records, partition=partition)
         self.prefixes.append(len(self.records))
 
+    def event(self, operation, source_table, row=None):
+        value = event(operation, len(self.records), **row or {})
+        value["source"]["table"] = f"part_{source_table}"
+        return value
+
+    def truncate(self):
+        source_table = self.dice.randrange(self.source_tables)
+        self.pipeline.send((None, self.event("t", source_table)), partition=self.dice.randrange(2))
+        self.records += [(key, None) for key in KEYS[source_table :: self.source_tables]]
+        self.prefixes.append(len(self.records))
+
     def change_converter(self):
-        self.encoding = self.dice.choice(ENCODINGS)
+        self.encoding = self.dice.choice(self.encodings)
         self.send()
 
     def use_text_keys(self):
-        self.encoding = "Struct{{id={}}}".format
+        self.encoding = lambda _, key: f"Struct{{id={key}}}"
         self.send()
         self.remedy = "the key's encoding has changed", lambda: setattr(self, "has_ended", True)
 

@@ -23,6 +23,8 @@ from .outside.shop import captured, replay
 def test_the_table_has_the_rows_of_the_database(delta, encoding, format, updates, backlog):
     events = captured(encoding)
     options = {"format": format, "updates": updates, "mode": "latest", "debezium": encoding != "flattened"}
+    if encoding == "flattened":  # nothing marks the snapshot that follows these changes
+        options["accept"] = ["added:origin", "added:title", "dropped:name", "dropped:organic"]
     with SchemaRegistry() as registry:
         registry.schemas += [{"schema": events["schemas"].get(str(number))} for number in range(1, 100)]
         for each in events["rounds"]:

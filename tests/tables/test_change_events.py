@@ -4,6 +4,7 @@ import base64
 import json
 import random
 import re
+from contextlib import nullcontext
 from decimal import Decimal
 
 import pytest
@@ -63,11 +64,10 @@ def test_an_omitted_value_is_reported_and_filled_in_when_it_arrives(delta, caplo
         assert delta.rows("n, body, sizes") == [(3, f"text {lsn}", [lsn])]
 
 
-@pytest.mark.parametrize("mode", ["latest", "append"])
-def test_a_null_that_may_stand_for_a_long_value_is_reported(delta, caplog, mode):
+def test_an_appended_null_that_may_stand_for_a_long_value_is_reported(delta, caplog):
     def doubtful(*records):
         delta.send(*records)
-        return delta.run(mode=mode, debezium=True).doubtful_nulls
+        return delta.run(debezium=True).doubtful_nulls
 
     row = {"vector": [0.5] * 300, "number": "7" * 5000, "short": [0.5], "text": "x" * 5000, "tags": ["tag"] * 900}
     nulls, mysql = dict.fromkeys(row), {"source": {"file": "log.1", "pos": 4}}
@@ -82,12 +82,13 @@ def test_a_null_that_may_stand_for_a_long_value_is_reported(delta, caplog, mode)
     assert re.findall(r"column (\w+) may be wrong.*REPLICA IDENTITY FULL", caplog.text) == ["vector", "number"]
 
 
-@pytest.mark.parametrize(("name", "expected"), [("shop.public.items.Value", 1), ("items", 0)])
-def test_only_debeziums_flattened_events_have_doubtful_nulls(delta, name, expected):
+@pytest.mark.parametrize(("name", "stops"), [("shop.public.items.Value", True), ("items", False)])
+def test_only_debeziums_flattened_events_have_doubtful_nulls(delta, name, stops):
     vector = {"field": "vector", "type": "array", "items": {"type": "double"}}
     schema = {"type": "struct", "name": name, "fields": [vector]}
     delta.send_values(*({"schema": schema, "payload": {"vector": each}} for each in ([0.5] * 300, None)))
-    assert delta.run(mode="latest").doubtful_nulls == expected
+    with pytest.raises(JobError, match="--accept nulls:vector") if stops else nullcontext():
+        delta.run(mode="latest")
 
 
 def test_a_table_without_a_primary_key_is_told_to_append(delta):
@@ -230,7 +231,7 @@ def test_a_primary_key_has_one_row_in_every_encoding(pipeline):
         (wrapped(id=(ID, 1)), '{"schema": {"type": "int32"}, "payload": 1}'),
         (wrapped(id=({"type": "int64", "name": "io.debezium.time.Timestamp"}, 1)), '{"id":1}'),
         ('{"id":1}', wrapped(id=({"type": "int32", "name": "io.debezium.time.Time"}, 1))),
-        (wrapped(id=({"type": "bytes"}, "AQ==")), '{"id":"AQ=="}'),
+        (b"\0\0\0\0\1\2", '{"id":1}'),
         ('{"id":1}', b"\0\0\0\0\1\2"),
     ],
     ids=range(7),
@@ -240,15 +241,6 @@ def test_an_encoding_that_cannot_be_compared_stops_the_job(delta, old, new, toge
     with pytest.raises(JobError, match=r"the key's encoding has changed between .* start a new table"):
         delta.run(maxRecordsPerTrigger=1 + together, **OPTIONS)
     assert len(delta.rows()) == 1 - together
-
-
-def test_other_keys_are_compared_as_before_and_a_new_kind_is_reported(delta, caplog):
-    delta.send(('{"id":1}', {"n": 1}), ('{"id": 1}', {"n": 2}))
-    assert not delta.run(mode="latest").key_warnings
-    delta.send((wrapped(id=(ID, 1)), {"n": 3}))
-    (warning,) = delta.run(mode="latest").key_warnings
-    assert ("text or bytes and Kafka Connect's JSON" in warning, warning in caplog.text) == (True, True)
-    assert delta.rows("n") == [(1,), (2,), (3,)]
 
 
 @pytest.mark.parametrize("together", [False, True])
@@ -263,5 +255,5 @@ def test_a_primary_key_that_moves_to_another_column_stops_the_job(delta, row, to
 def test_a_renamed_key_column_may_still_arrive_under_its_old_name(delta):
     for n, name in enumerate(["id", "code", "id", "code"]):
         delta.send((f'{{"{name}":1}}', event("u", n, **{name: 1}, n=n)))
-        delta.run(**OPTIONS)
+        delta.run(accept=["added", "dropped"], **OPTIONS)
     assert delta.rows("n") == [(3,)]

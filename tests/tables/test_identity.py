@@ -181,11 +181,11 @@ def test_delta_is_refused_in_the_folder_of_a_catalogs_table(iceberg, lake, tmp_p
 
 
 def test_a_rebuilt_table_repeats_no_dead_letter(delta):
-    delta.send_values({"n": 1}, b"bad")
+    delta.send_values({"n": 1, "email": "x"}, b"bad")
     assert delta.run(dead_letters=delta.letters, omit="email").remembered_options == "--omit 'email'"
     delta.table.rename(delta.table.with_name("old"))
     delta.send_values(b"worse")
-    delta.run(dead_letters=delta.letters, maxRecordsPerTrigger=1)
+    delta.run(dead_letters=delta.letters, omit="email", maxRecordsPerTrigger=1)
     assert rows(delta.letters, "_offset") == [(1,), (2,)]
 
 

@@ -17,6 +17,8 @@ from bookkeeper.spark.jobs.tables.tasks import Staging
 from tests.support.tables import Pipeline
 from tests.support.waiting import wait_until
 
+from .test_personal_data import files_with
+
 
 class Shop:
     """Topics that one pattern selects."""
@@ -80,18 +82,31 @@ def test_a_failed_table_is_reported_and_retried_while_the_others_continue(shop, 
     assert (good.rows("n"), blocked.rows("n")) == ([(2,)], [(1,)])
 
 
-def test_an_omitted_field_that_no_topic_has_is_reported_once(shop, caplog):
-    shop.add("orders", *[("a", {"n": 1})] * 2), shop.add("people", ("a", {"email": "x", "phone": 1}))
-    shop.run(omit="email, phnoe", maxRecordsPerTrigger=1)
-    (warning,) = (each for each in caplog.messages if "check its name" in each)
-    assert "phnoe" in warning
+def test_an_omitted_field_that_no_topic_has_stops_the_job(shop, tmp_path):
+    orders = shop.add("orders", ("a", {"n": 1}))
+    shop.add("people", ("a", {"email": "secret", "phone": "secret", "n": 1}))
+    with pytest.raises(JobError, match="no record has had the omitted field phnoe"):
+        shop.run(omit="email, phnoe")
+    assert not files_with(tmp_path, "secret")
+    assert shop.run(omit="email, phone").records == 2
+    assert (orders.rows("n"), files_with(tmp_path, "secret")) == ([(1,)], [])
 
 
-def test_a_restart_without_the_omitted_fields_is_reported(shop, caplog):
-    shop.add("people", ("a", {"email": "x", "n": 1}))
-    for options, warnings in ({"omit": "Email"}, 0), ({}, 1):
-        shop.run(**options)
-        assert caplog.text.count("omits email, but those of new topics store it") == warnings
+def test_a_new_topics_table_omits_and_erases_as_the_others_do(shop, tmp_path):
+    shop.add("people", ("a", {"email": "secret", "n": 1}))
+    shop.run(omit="Email", erase_after=500_000)
+    added = [shop.add("leads", ("a", {"email": "secret", "n": 2})), shop.add("orders", ("a", {"n": 3}))]
+    reports = shop.run().tables
+    assert {reports[each.topic].remembered_options for each in added} == {"--omit 'email' --erase-after 500000"}
+    assert ([each.rows("n") for each in added], files_with(tmp_path, "secret")) == ([[(2,)], [(3,)]], [])
+
+
+def test_a_table_that_may_be_wrong_stops_alone_and_is_accepted_alone(shop):
+    changed = [shop.add(name, ("a", {"n": 1}), ('{"id":1}', {"n": 2})) for name in ("first", "second")]
+    good = shop.add("good", ("a", {"n": 1}))
+    with pytest.raises(JobError, match=f"--accept {changed[1].topic}/mixed-keys"):
+        shop.run(accept=f"{changed[0].topic}/mixed-keys")
+    assert [len(each.rows()) for each in (*changed, good)] == [2, 0, 1]
 
 
 def test_a_slow_table_does_not_delay_another(shop, monkeypatch):

@@ -12,7 +12,7 @@ import pytest
 from bookkeeper.spark.errors import JobError, OptionError
 from bookkeeper.spark.jobs.tables import erasure, layout
 from tests.support.schema_registry import SchemaRegistry
-from tests.support.tables import enable_feed, query, rows
+from tests.support.tables import UPDATES, enable_feed, query, rows
 
 from .test_change_events import NEW_KEY, OMITTED, OPTIONS, event, wrapped
 from .test_owners import owned, roll_back, step, version
@@ -34,7 +34,7 @@ def files_with(folder, text):
     return [path for path in paths if wanted.search(str(content(path)))]
 
 
-def test_omitted_fields_reach_no_file_even_after_a_rollback(pipeline, tmp_path, caplog):
+def test_omitted_fields_reach_no_file_even_after_a_rollback(pipeline, tmp_path):
     person = {"n": 1, "Email": "secret", "homes": [{"city": "Oslo", "street": "secret"}]}
     pipeline.run()
     before = version(pipeline)
@@ -47,15 +47,30 @@ def test_omitted_fields_reach_no_file_even_after_a_rollback(pipeline, tmp_path, 
         wrapped(email=({"type": "int64"}, "secret")),
         b'{"email": "secret',
     )
-    pipeline.run(omit=["email", "homes.street, phnoe"], schema="email string", dead_letters=pipeline.letters)
-    assert "omitted field phnoe; check its name" in caplog.text
+    pipeline.run(omit=["email", "homes.street"], schema="email string", dead_letters=pipeline.letters)
     roll_back(pipeline, before)
-    assert pipeline.run(omit="phone", dead_letters=pipeline.letters).records == 46
+    assert pipeline.run(omit="phone", accept="absent:phone", dead_letters=pipeline.letters).records == 46
     assert [name for name in query(pipeline.table).column_names if name[0] != "_"] == ["n", "homes"]
     assert pipeline.rows("n, homes") == [(1, [{"city": "Oslo"}])] * 41 + [(2, None)]
     assert [value and json.loads(value)["n"] for (value,) in rows(pipeline.letters, "value")] == ["many", 1, None, None]
     assert files_with(tmp_path, "Oslo")
     assert not files_with(tmp_path, "secret")
+
+
+def test_a_misspelled_omission_stops_the_job_before_it_stores_the_field(delta, tmp_path):
+    delta.send_values({"n": 1, "email": "secret"})
+    with pytest.raises(JobError, match="no record has had the omitted field emial"):
+        delta.run(omit="emial")
+    assert not files_with(tmp_path, "secret")
+    assert delta.run(omit="email").remembered_options == "--omit 'email'"
+
+
+@pytest.mark.parametrize("count", [1, 40])
+def test_a_field_is_omitted_from_connects_json_without_a_schema(delta, tmp_path, count):
+    delta.send_values(*[{"schema": None, "payload": {"name": "Ann", "email": "secret"}}] * count)
+    delta.send_values({"payload": {"name": "Bob", "email": "secret"}, "schema": None})
+    delta.run(omit="email")
+    assert (delta.rows("payload.name")[-2:], files_with(tmp_path, "secret")) == ([("Ann",), ("Bob",)], [])
 
 
 def test_typed_rows_and_change_events_lose_their_omitted_fields(delta, namespace, tmp_path):
@@ -72,7 +87,7 @@ def test_typed_rows_and_change_events_lose_their_omitted_fields(delta, namespace
 
 def test_a_field_is_omitted_from_an_array_that_was_empty_at_first(delta):
     delta.send_values({"homes": []}, {"homes": [{"street": "secret", "floor": 1}]})
-    delta.run(omit="homes.street", maxRecordsPerTrigger=1)
+    delta.run(omit="homes.street", accept="absent", maxRecordsPerTrigger=1)
     assert delta.rows("homes") == [([],), ([{"floor": 1}],)]
 
 
@@ -99,6 +114,12 @@ def test_a_refused_key_stays_in_no_file(delta, tmp_path):
     with pytest.raises(JobError, match="part of the key"):
         delta.run(omit="email", dead_letters=delta.letters)
     assert not files_with(tmp_path, "secret")
+
+
+def test_a_field_within_a_text_key_is_refused(delta):
+    delta.send(("user:ann@example.org", {"email": "ann@example.org"}))
+    with pytest.raises(JobError, match="part of the key"):
+        delta.run(omit="email")
 
 
 def test_a_field_of_an_existing_table_is_omitted_until_that_is_stopped(delta, caplog):
@@ -164,6 +185,16 @@ def test_a_deleted_row_leaves_an_idle_table_within_seven_days(pipeline, pass_day
     pass_days(2.1)
     pipeline.run(**OPTIONS)
     assert (files_with(pipeline.table, "secret"), pipeline.rows("name")) == ([], [("kept",)] * 9)
+
+
+@pytest.mark.parametrize("updates", UPDATES)
+def test_a_deleted_key_leaves_an_idle_table_that_was_created_without_options(pipeline, pass_days, updates):
+    step(pipeline, *((key, {"n": 1}) for key in ("secret", *"abcdwxyz")))
+    step(pipeline, ("secret", None), updates=updates)
+    for _ in range(7):
+        pass_days(1)
+        pipeline.run(mode="latest")
+    assert (files_with(pipeline.table, "secret"), len(pipeline.rows())) == ([], 8)
 
 
 @pytest.mark.long

@@ -1,4 +1,4 @@
-"""Tables that the code of releases 0.4.0 to 0.6.0 has written, and their jobs beside the current one."""
+"""Tables that the code of releases 0.4.0 to 0.7.0 has written, and their jobs beside the current one."""
 
 import json
 import math
@@ -16,6 +16,7 @@ from pyiceberg.table import StaticTable
 
 import bookkeeper.sync
 from bookkeeper import KeyedRecord
+from bookkeeper.spark.errors import JobError
 from tests.support.tables import query, rows
 from tests.support.waiting import wait_until
 
@@ -23,6 +24,8 @@ from .outside.shop import captured
 from .test_change_events import ID, NEW_KEY, OMITTED, OPTIONS, event, wrapped
 from .test_owners import roll_back, version
 from .test_readers import history
+from .test_source_tables import change
+from .test_subscribers import subscribers
 
 pytestmark = pytest.mark.long
 
@@ -52,6 +55,12 @@ def run_0_5(tmp_path_factory):
 @pytest.fixture(scope="module")
 def run_0_6(tmp_path_factory):
     env = environment("163ea8e2", tmp_path_factory.mktemp("released"))
+    return lambda pipeline, **options: subprocess.run(pipeline.command(**options), env=env, check=True)
+
+
+@pytest.fixture(scope="module")
+def run_0_7(tmp_path_factory):
+    env = environment("ae37a9b8", tmp_path_factory.mktemp("released"))
     return lambda pipeline, **options: subprocess.run(pipeline.command(**options), env=env, check=True)
 
 
@@ -221,27 +230,71 @@ def test_the_duplicates_that_0_6_has_stored_are_reported_until_they_are_gone(pip
     pipeline.send(*((wrapped(id=(ID, n)), event("c", n, n=n)) for n in range(5)))
     pipeline.send(*((f'{{"id":{n}}}', event("u", 10 + n, n=10 + n)) for n in range(2)))
     run_0_6(pipeline, **OPTIONS)
-    assert (pipeline.run(**OPTIONS).duplicate_keys, len(pipeline.rows())) == (2, 7)
-    assert "2 primary keys have several rows" in caplog.text
+    with pytest.raises(JobError, match=r"2 keys have several rows.* --accept duplicates"):
+        pipeline.run(**OPTIONS)
+    assert (pipeline.run(accept="duplicates", **OPTIONS).duplicate_keys, len(pipeline.rows())) == (2, 7)
+    assert "2 keys have several rows" in caplog.text
     pipeline.send(('{"id":0}', event("u", 20, n=20)), (wrapped(id=(ID, 1)), event("d", 21)))
     pipeline.run(**OPTIONS)
     assert (pipeline.run(**OPTIONS).key_warnings, pipeline.rows("n")) == ((), [(2,), (3,), (4,), (20,)])
 
 
-def test_a_table_whose_keys_cannot_be_compared_continues_with_a_warning(delta, run_0_6):
+def test_a_table_whose_keys_cannot_be_compared_continues_only_on_request(delta, run_0_6):
     delta.send((wrapped(id=(ID, 1)), event("c", 1, n=1)), ("Struct{id=1}", event("u", 2, n=2)))
     run_0_6(delta, **OPTIONS)
     delta.send(("Struct{id=1}", event("u", 3, n=3)))
-    (warning,) = delta.run(**OPTIONS).key_warnings
+    with pytest.raises(JobError, match=r"rows may exist twice.* --accept duplicates"):
+        delta.run(**OPTIONS)
+    (warning,) = delta.run(accept="duplicates", **OPTIONS).key_warnings
     assert ("rows may exist twice" in warning, delta.rows("n")) == (True, [(1,), (3,)])
 
 
-@pytest.mark.parametrize("first", ["0.6.0", "current"])
-def test_half_of_a_key_change_is_completed_by_the_other_release(delta, run_0_6, first):
-    runs = [partial(run_0_6, delta, **OPTIONS), partial(delta.run, **OPTIONS)][:: 1 if first == "0.6.0" else -1]
+@pytest.mark.parametrize("first", ["0.6.0", "0.7.0", "current"])
+def test_half_of_a_key_change_is_completed_by_the_other_release(delta, run_0_6, run_0_7, first):
+    old = partial(run_0_6 if first == "0.6.0" else run_0_7, delta, **OPTIONS)
+    runs = [old, partial(delta.run, **OPTIONS)][:: -1 if first == "current" else 1]
     delta.send(('{"id":1}', event("c", 1, body="long")))
     delta.send(('{"id":2}', event("c", 2, body=OMITTED)), partition=1)
     runs[0]()
     delta.send(('{"id":1}', event("d", 2), NEW_KEY))
     runs[1]()
     assert delta.rows("_key, body") == [(b'{"id":2}', "long")]
+
+
+@pytest.mark.parametrize("creator", ["0.7.0", "current"])
+def test_a_table_of_several_sources_moves_between_this_release_and_0_7(pipeline, run_0_7, creator):
+    options = OPTIONS | {"omit": "email", "updates": "merge-on-read"}
+    for n in range(4):
+        pipeline.send(change("a", "u", 2 * n, id=n, email="x"), change("b", "u", 2 * n + 1, id=9, email="x"))
+        if n % 2 == (creator == "current"):
+            run_0_7(pipeline, **options)
+        else:
+            pipeline.run(**options)
+        assert sorted(pipeline.rows("id")) == [(key,) for key in (*range(n + 1), 9)]
+    pipeline.send(change("a", "t", 10))
+    with pytest.raises(JobError, match=r"without the name of their source table; .* --accept truncation:"):
+        pipeline.run(**options)
+    pipeline.send(change("b", "r", 11, id=9, email="x"))
+    report = pipeline.run(accept="truncation", **options)
+    assert (pipeline.rows("id"), subscribers(pipeline)) == ([(9,)], {report.subscriber})
+
+
+def test_a_table_of_0_7_is_truncated_without_a_stop_if_the_topic_is_its_sources_own(delta, namespace, run_0_7):
+    delta.topic = "shop.public.own"
+    namespace.topics.create(delta.topic, 1)
+    delta.send(change("own", "c", 1, id=1))
+    run_0_7(delta, **OPTIONS)
+    before = subscribers(delta)
+    delta.send(change("own", "t", 2), change("own", "c", 3, id=2))
+    delta.run(**OPTIONS)
+    assert (delta.rows("id"), subscribers(delta)) == ([(2,)], before)
+
+
+def test_the_duplicates_that_0_7_has_stored_for_plain_rows_stop_the_job(delta, run_0_7):
+    delta.send((wrapped(id=(ID, 1)), {"n": 1}), ('{"id":1}', {"n": 2}))
+    run_0_7(delta, mode="latest")
+    delta.send(('{"id":1}', {"n": 3}))
+    with pytest.raises(JobError, match=r"1 keys have several rows.* --accept duplicates"):
+        delta.run(mode="latest")
+    delta.run(mode="latest", accept="duplicates")
+    assert delta.rows("n") == [(3,)]

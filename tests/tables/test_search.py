@@ -4,10 +4,11 @@ import os
 
 import pytest
 
-from bookkeeper.spark.jobs.tables import binding, cleaning, delta_history, erasure, key_audit, keys
+from bookkeeper.spark.jobs.tables import binding, cleaning, debezium, delta_history, erasure, key_audit, keys
 from bookkeeper.spark.jobs.tables.delta import DeltaFormat
 from bookkeeper.spark.jobs.tables.iceberg import IcebergFormat
 from tests.support.scale import scaled
+from tests.support.schema_registry import SchemaRegistry
 from tests.support.seeds import commit_seeds
 from tests.support.tables import Pipeline
 
@@ -22,9 +23,9 @@ else:
 @pytest.fixture
 def search(delta, lake, clock, fuse, shard, quick_retries, tmp_path):
     def run(seed):
-        with pytest.MonkeyPatch.context() as patch:
+        with pytest.MonkeyPatch.context() as patch, SchemaRegistry() as registry:
             pipeline = Pipeline(delta.namespace, delta.uri, f"{delta.topic}-{seed}", tmp_path / f"s{seed}")
-            checked(seed, History(seed, pipeline, lake, clock, fuse, patch, shard))
+            checked(seed, History(seed, pipeline, lake, clock, fuse, patch, shard, registry))
 
     def checked(seed, history):
         try:
@@ -55,7 +56,11 @@ def trust_commit_numbers(patch):
 
 def compare_plain_json_as_bytes(patch):
     patch.setattr(keys, "_OBJECT", keys.START)
-    patch.setattr(key_audit, "conflict_among", lambda *_: None)
+    patch.setattr(key_audit, "_key_doubts", lambda *_: [])
+
+
+def truncate_every_source_table(patch):
+    patch.setattr(debezium, "_source", lambda *_: debezium.Source())
 
 
 def find_removals_only_in_commits(patch):
@@ -75,6 +80,7 @@ BUGS = {
     create_missing_tables: ("sql", "the job makes no progress|'email' not in|table_exists"),
     trust_commit_numbers: ("delta", r"\(PosixPath\(.*\), \[\d|the job makes no progress"),
     compare_plain_json_as_bytes: ("folder", r"\(PosixPath\(.*\), \[\d"),
+    truncate_every_source_table: ("folder", r"\(PosixPath\(.*\), \["),
     find_removals_only_in_commits: ("delta", r"\.parquet"),
     keep_checksum_files: ("delta", r"\.crc"),
 }

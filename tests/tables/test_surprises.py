@@ -94,17 +94,26 @@ def test_a_lost_commit_under_the_owners_change_stops_the_job_until_a_restore(del
     assert updated(delta) == (11, 11, 11)
 
 
-def test_an_overwritten_commit_that_a_checkpoint_has_is_not_repeated(delta, caplog):
+@pytest.mark.parametrize("deletes", [False, True])
+def test_an_overwritten_commit_that_a_checkpoint_has_is_not_repeated(delta, deletes):
     for n in 1, 2:
         delta.send_values({"n": n})
         delta.run()
     DeltaTable(delta.table).create_checkpoint()
-    overwrite(delta.table)
-    for n in 3, 4:
-        delta.send_values({"n": n})
-        delta.run()
+    owner = DeltaOwner(delta.table)
+    number = owner.numbers()[-1]
+    (first,) = (each["add"] for each in owner.actions(number - 1) if "add" in each)
+    deletion = {"remove": {"path": first["path"], "dataChange": True, "deletionTimestamp": first["modificationTime"]}}
+    owner.commit(*[deletion] * deletes, number=number)
+    delta.send_values({"n": 3})
+    if deletes:
+        for _ in range(2):
+            with pytest.raises(JobError, match=f"the statement has no effect.* --accept lost-commit:{number}"):
+                delta.run()
+    delta.run(accept=["lost-commit"] * deletes)
+    delta.send_values({"n": 4})
+    delta.run()
     assert delta.rows("n") == [(1,), (2,), (3,), (4,)]
-    assert "repeat its statement" in caplog.text
 
 
 def test_overwritten_dead_letters_are_delivered_again(delta):

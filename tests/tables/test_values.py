@@ -320,7 +320,7 @@ def test_framed_keys_are_compared_decoded_and_others_as_bytes(delta, registry):
     keys = [avro(registry.client, schema, {"id": 1, "shard": None}) for schema in schemas]
     keys += [b'{"id":1}', b'{"id": 1}', (1).to_bytes(8), (2).to_bytes(8)]
     delta.send(*((key, {"n": n}) for n, key in enumerate(keys)))
-    delta.run(mode="latest", registry=registry.url, maxRecordsPerTrigger=2)
+    delta.run(mode="latest", registry=registry.url, maxRecordsPerTrigger=2, accept="mixed-keys")
     assert delta.rows("_key") == [(key,) for key in keys[1:]]
 
 

@@ -75,7 +75,7 @@ def consume(name: TopicName, at: NamespaceOptions, options: ConsumeOptions, sche
         fail("--keys and --json exclude each other", EXIT_USAGE)
     with failing_on(IncorrectParameterError), failing_on(OptionError):
         parse_start(options.start, now_ms)
-        display = Display(schemas.settings(), decode=options.decode)
+        display = Display(schemas.settings(), decode=options.decode, topic=name)
 
     async def work(namespace: Namespace, runtime: Runtime) -> int:
         consumer = TopicConsumer(namespace, await _existing(namespace, name), options.partition, recovers=True)

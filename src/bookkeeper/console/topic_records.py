@@ -35,7 +35,7 @@ async def page(
     if not start and not query:
         depth = min(max(LATEST_RECORDS // (1 if only else topic.partitions), 1), PAGE_SIZE)
         await consumer.seek(-depth)
-        async with aclosing(_decoded(runtime, _latest(consumer), registry)) as records:
+        async with aclosing(_decoded(runtime, _latest(consumer), topic, registry)) as records:
             return {
                 "records": [_describe(each) async for each in records],
                 "depth": depth if depth < PAGE_SIZE else None,
@@ -43,7 +43,7 @@ async def page(
     await consumer.seek(start or "earliest")
     offsets = {index: each.start for index, each in consumer.ranges.items()}
     found, scanned, size, undecoded, remaining, deadline = [], 0, 0, 0, 0, runtime.now() + SEARCH_SECONDS
-    async with aclosing(_decoded(runtime, consumer.batches(tail=False), registry)) as records:
+    async with aclosing(_decoded(runtime, consumer.batches(tail=False), topic, registry)) as records:
         async for shown in records:
             offsets[shown.record.partition] = shown.record.offset + 1
             scanned, size, undecoded = (
@@ -71,12 +71,12 @@ async def _latest(consumer: TopicConsumer) -> Batches:
 
 
 async def _decoded(
-    runtime: Runtime, batches: Batches, registry: Mapping[str, str] | None
+    runtime: Runtime, batches: Batches, topic: Topic, registry: Mapping[str, str] | None
 ) -> AsyncGenerator[Shown, None]:
     """Decode on a worker thread, because loading the decoders and asking the registry block."""
     worker = runtime.workers("decoding")
     display: Display | None = None
-    connect = partial(Display, registry and {**REGISTRY_DEFAULTS, **registry}, decode=can_decode())
+    connect = partial(Display, registry and {**REGISTRY_DEFAULTS, **registry}, decode=can_decode(), topic=topic.name)
     try:
         async with aclosing(batches):
             async for batch in batches:

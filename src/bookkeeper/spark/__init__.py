@@ -348,6 +348,7 @@ def to_table(
     stop_omitting: str | Sequence[str] = (),
     erase_after: float | None = None,
     change_columns: bool = False,
+    accept: str | Sequence[str] = (),
     stop: Event | None = None,
     on_progress: Callable[[TableReport], None] | None = None,
     **options: Any,
@@ -380,8 +381,10 @@ def to_table(
     - `omit`: fields that reach neither the table nor its dead letters, as in `"email, address.street"`. The table
       remembers each until `stop_omitting` names it.
     - `erase_after`: the seconds within which deleted rows leave the files, or `math.inf`. By default a table keeps its
-      own, and a new one with merge-on-read gets seven days.
+      own, which in the mode `latest` is seven days at first.
     - `change_columns`: with `debezium`, store `_operation` and `_source_position` from now on.
+    - `accept`: the cases in which to continue although the table may then differ from its source, as the job's errors
+      name them, such as `"added:origin"`. The table remembers each.
     - `stop`: an event that ends the job after its current batch.
     - `on_progress`: called with the report so far, before and after each batch. With `pattern`, the calls come from
       several threads, one at a time.
@@ -394,7 +397,8 @@ def to_table(
     column `value`. Protobuf's `Timestamp` and wrappers become scalars, and its enums their names. Delta's log keeps
     commits for two days, or for a day beyond a longer `history`.
 
-    Raises `OptionError` for invalid arguments, `StreamLossError`, and `JobError` for a bad record or a failed task.
+    Raises `OptionError` for invalid arguments, `StreamLossError`, and `JobError` for a bad record, a failed task or
+    a batch that may be wrong.
     """
     require_packages(for_tables=True)
     from .jobs.tables.plan import TablePlan
@@ -408,6 +412,7 @@ def to_table(
         epoch_units={"": epoch_unit} if isinstance(epoch_unit, str) else dict(epoch_unit or {}), pattern=pattern,
         portable_names=bool(portable_names), headers=bool(headers), metrics=None if metrics is None else str(metrics),
         omit=_listed(omit), stop_omitting=_listed(stop_omitting), erase_after=erase_after,
+        accept=[accept] if isinstance(accept, str) else list(accept),
     )  # fmt: skip
     from .jobs.tables import job  # the plan has checked that its libraries are installed
 

@@ -113,11 +113,11 @@ class Debezium:
             consumer.assign([TopicPartition(topic, 0, OFFSET_BEGINNING)])
             self._wait(lambda: any(mark.encode() in (each.key() or b"") for each in consumer.consume(100, 0.2)), mark)
 
-    def snapshot(self, table):
-        """Send all rows of a table again."""
+    def snapshot(self, *tables):
+        """Send all rows of some tables again."""
         self.catch_up()
         before = self._log.read_text().count("Snapshot ended")
-        request = json.dumps({"type": "blocking", "data-collections": [f"public.{table}"]})
+        request = json.dumps({"type": "blocking", "data-collections": [f"public.{table}" for table in tables]})
         self._database(f"insert into control.signals values ({next(self._numbers)}, 'execute-snapshot', '{request}')")
         self._wait(lambda: self._log.read_text().count("Snapshot ended") > before, "the snapshot's end")
         self.catch_up()

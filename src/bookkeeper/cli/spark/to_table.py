@@ -110,13 +110,17 @@ class TableOptions:
     change_columns: Annotated[
         bool, typer.Option("--change-columns", help="With --debezium: store _operation and _source_position.")
     ] = False
+    accept: Annotated[
+        list[str] | None,
+        typer.Option("--accept", metavar="CASE", help="Continue past a stop that names this case. Repeatable."),
+    ] = None
 
     def arguments(self) -> dict[str, Any]:
         """Return the options as arguments of a `TablePlan`."""
         units = dict(each.rpartition("=")[::2] for each in self.epoch_units or ())
         partitions = ",".join(self.partition_by) if self.partition_by else None
         fields = {"omit": ",".join(self.omit or ()), "stop_omitting": ",".join(self.stop_omitting or ())}
-        return asdict(self) | fields | {"epoch_units": units, "partition_by": partitions}
+        return asdict(self) | fields | {"epoch_units": units, "partition_by": partitions, "accept": self.accept or ()}
 
 
 def to_table(

@@ -143,7 +143,7 @@ class Location:
         uri = replace(self, scheme="s3" if self.is_s3 else self.scheme, path=quote(self.plain_path))
         try:
             files, path = fs.FileSystem.from_uri(str(uri))
-            if self.is_s3 and "@" not in self.authority and (credentials := self._credentials(setting)):
+            if self.is_s3 and "@" not in self.authority and (credentials := self.hadoop_credentials(setting)):
                 files = fs.S3FileSystem(**{**self._s3_arguments(), "region": files.region, **credentials})
         except (pa.ArrowException, OSError, TypeError) as error:
             hint = "; HDFS needs libhdfs, HADOOP_HOME and CLASSPATH on every machine" if self.scheme == "hdfs" else ""
@@ -172,7 +172,7 @@ class Location:
     def _s3_arguments(self) -> dict[str, Any]:
         return {key: {"true": True, "false": False}.get(value, value) for key, value in parse_qsl(self.query)}
 
-    def _credentials(self, setting: Setting | None) -> dict[str, Any]:
+    def hadoop_credentials(self, setting: Setting | None) -> dict[str, Any]:
         """Return the S3 credentials in Hadoop's settings; empty to let the AWS SDK find them."""
         provider = self._s3_setting(setting, "aws.credentials.provider") or ""
         if provider.strip().endswith("AnonymousAWSCredentialsProvider") and "," not in provider:

@@ -12,7 +12,7 @@ import fastavro
 
 from ....streams.rows.types import DataType
 from .columns import STRING
-from .logical_types import Field, Shape, list_field, logical_field, map_field, struct_field
+from .logical_types import Field, Form, Shape, list_field, logical_field, map_field, struct_field
 
 _PRIMITIVE = {
     "null": "void", "boolean": "boolean", "int": "int", "long": "bigint", "float": "float", "double": "double",
@@ -21,12 +21,12 @@ _PRIMITIVE = {
 _DISTINCT_IN_JSON = ("null", "boolean", "int", "long", "float", "double", "string")
 _LOGICAL = {
     ("int", "date"): Field(DataType("date")),
-    ("long", "timestamp-millis"): Field(DataType("timestamp")),
-    ("long", "timestamp-micros"): Field(DataType("timestamp")),
-    ("long", "local-timestamp-millis"): Field(DataType("timestamp_ntz")),
-    ("long", "local-timestamp-micros"): Field(DataType("timestamp_ntz")),
-    ("int", "time-millis"): Field(STRING, str, converted=True),
-    ("long", "time-micros"): Field(STRING, str, converted=True),
+    ("long", "timestamp-millis"): Field(DataType("timestamp"), form=Form.TIME),
+    ("long", "timestamp-micros"): Field(DataType("timestamp"), form=Form.TIME),
+    ("long", "local-timestamp-millis"): Field(DataType("timestamp_ntz"), form=Form.TIME),
+    ("long", "local-timestamp-micros"): Field(DataType("timestamp_ntz"), form=Form.TIME),
+    ("int", "time-millis"): Field(STRING, str, Form.TIME),
+    ("long", "time-micros"): Field(STRING, str, Form.TIME),
     ("string", "uuid"): Field(STRING, str),
 }
 
@@ -47,11 +47,17 @@ class AvroDecoder:
             self._schema = fastavro.parse_schema(given if legacy else tagged, self._named)
         self._row = self._field(self._schema, ())
         top = self._schema if isinstance(self._schema, dict) else {}
-        self._shape = Shape(self._row.kind, top.get("name", ""), '"connect.name"' in schema, self._row.converted)
+        from_connect = '"connect.name"' in schema
+        row = self._row
+        self._shape = Shape(row.kind, top.get("name", ""), from_connect, "avro", row.form, row.filled_columns)
+        self._lacks_length = top.get("type", self._schema) == "bytes"
+        """Confluent's serializers write bytes without their length if they are the whole value."""
         self.differs_from_legacy = tagged != given or self._shape.from_connect
 
     def __call__(self, value: bytes) -> tuple[Shape, Any]:
         """Decode a value without framing. Raises `ValueError`."""
+        if self._lacks_length:
+            value = _with_length(value)
         stream = io.BytesIO(value)
         try:
             row = fastavro.schemaless_reader(stream, self._schema)
@@ -97,15 +103,28 @@ class AvroDecoder:
             if schema["name"] in within:
                 return Field(STRING, _as_json)
             within = (*within, schema["name"])
-            return struct_field({field["name"]: self._field(field["type"], within) for field in schema["fields"]})
+            fields = {field["name"]: self._field(field["type"], within) for field in schema["fields"]}
+            return struct_field(fields, [field["name"] for field in schema["fields"] if _is_filled(field)])
         if kind == "array":
             return list_field(self._field(schema["items"], within))
         if kind == "map":
             return map_field(Field(STRING), self._field(schema["values"], within))
         if logical == "decimal" and kind in ("bytes", "fixed"):
             decimal = DataType("decimal", (), schema["precision"], schema.get("scale", 0))
-            return Field(decimal) if decimal.precision <= 38 else Field(STRING, str, converted=True)
-        return _LOGICAL.get((kind, logical)) or Field(DataType(_PRIMITIVE[kind]))
+            return Field(decimal, form=Form.NUMBER) if decimal.precision <= 38 else Field(STRING, str, Form.NUMBER)
+        form = Form.NUMBER if kind in ("float", "double") else Form.PLAIN
+        return _LOGICAL.get((kind, logical)) or Field(DataType(_PRIMITIVE[kind]), form=form)
+
+
+def _is_filled(field: dict[str, Any]) -> bool:
+    is_optional = isinstance(field["type"], list) and "null" in field["type"]
+    return field.get("default") is not None or not is_optional
+
+
+def _with_length(value: bytes) -> bytes:
+    encoded = io.BytesIO()
+    fastavro.schemaless_writer(encoded, "bytes", value)
+    return encoded.getvalue()
 
 
 def _branch_name(schema: Any) -> str:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import logging
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple
@@ -12,8 +14,9 @@ from pyroaring import BitMap64
 from .... import SchemaError
 from ....streams.rows.evolution import changes
 from ....streams.rows.types import DataType, leaves, struct_of
-from ...errors import OptionError
+from ...errors import JobError, OptionError
 from ...streaming.partitions import Partition
+from .change_audit import ChangeAudit
 from .columns import (
     NESTED,
     OFFSET,
@@ -30,23 +33,28 @@ from .columns import (
 )
 from .conversions import TIMES, Targets
 from .decoding import LEGACY_NOTICE, Decoding
+from .doubts import ABSENT, NULLS, Doubt
 from .erasure import purge_marked_rows
 from .exchange import RowNumbers
 from .failures import CommitConflictError
-from .formats import DataFile
-from .key_audit import with_keys
+from .formats import DataFile, FileLayout
+from .key_audit import change_comparison, with_keys
 from .latest import store_latest
-from .layout import TableFile, packed, total_size
+from .layout import STAGING, TableFile, packed, total_size, version_of
 from .long_values import LongValues
 from .naming import ICEBERG_RESERVED
 from .omission import Omission, key_field_error
+from .ordering import Order, Place
 from .plan import IDENTITY, LATEST, PartitionBy, TablePlan, parse_partitions
 from .rows import RowReader, read_staged
-from .source import Batch, estimated_size, read_options
+from .siblings import Siblings
+from .source import Batch, Source, estimated_size, read_options
 from .state import State
 from .storage import Storage
 from .table import Edit, Table, with_present_names
 from .tasks import Input, Staged, Staging
+
+log = logging.getLogger(__name__)
 
 _PARTITION_TYPES = {IDENTITY: ("string", "int", "bigint", "boolean", "date"), "hour": TIMES[1:]}
 
@@ -59,18 +67,17 @@ class Stored(NamedTuple):
     unavailable_values: int
     doubtful_nulls: int
     schema_changes: tuple[str, ...]
-    key_warnings: tuple[str, ...]
 
 
 @dataclass(frozen=True)
 class BatchWriter:
-    """Writes batches to a loaded table. If the options are `shared` by several, they may name columns that it lacks."""
+    """Writes batches to a loaded table. Only the tables of a pattern have `siblings`."""
 
     plan: TablePlan
     declared: DataType
     table: Table
     dead_letters: Table | None
-    shared: bool
+    siblings: Siblings | None
 
     def decoding(self) -> Decoding:
         """Return how records become rows of the table with its declared columns. Raises `OptionError`."""
@@ -91,14 +98,14 @@ class BatchWriter:
         inferred = frozenset(state.inferred).difference(dict(leaves(declared)))
         units = {table.naming.of_path(name): unit for name, unit in plan.epoch_units.items()}
         times = {path for path, kind in leaves(every.row) if kind.name in TIMES}
-        if not self.shared and (others := units.keys() - times - {""}):
+        if not self.plan.shared and (others := units.keys() - times - {""}):
             raise OptionError(
                 f"{min(others)} has an epoch unit, but is no time; {advice((*min(others).split('.'),), 'timestamp')}"
             )
         if state.legacy and plan.debezium:
             table.notify(LEGACY_NOTICE)
         return Decoding(
-            replace(every, row=overlap(every.row, stored)) if self.shared else every,
+            replace(every, row=overlap(every.row, stored)) if self.plan.shared else every,
             Targets(every.row, inferred, units),
             table.naming,
             debezium=plan.debezium,
@@ -109,84 +116,168 @@ class BatchWriter:
             never_empty=table.format.never_empty(self._requested_partitions()),
             omission=omission,
             unchecked=omission.names.difference(state.checked_fields or ()),
+            unseen=omission.names.difference(state.checked_fields or (), state.seen_fields or ()),
+            carried=self._carried(LongValues(state.long_fields)),
         )
 
-    def store(self, batch: Batch, subscriber: str) -> Stored:
-        """Commit a batch together with its end offset.
+    def _carried(self, seen: LongValues) -> frozenset[str]:
+        """Return the fields in which a null leaves the earlier value, at least until it is checked."""
+        table, omission = self.table, Omission(self.table.omitted())
+        fields = set()
+        for field in seen.without_placeholder() if self.plan.mode == LATEST else ():
+            column = table.naming.column((), field)
+            if column and not omission.omits(field) and table.accepted().meaning_of_nulls(column) != NULLS:
+                fields.add(field)
+        return frozenset(fields)
 
-        If it needs a rewrite of the table, that is committed first, at the old offset. The batch then starts again,
-        exactly as after a crash. Types only widen, so this ends.
+    def store(self, source: Source, batch: Batch, subscriber: str) -> Stored:
+        """Commit a batch together with its end offset. Raises `DoubtError` if the table may then be wrong.
+
+        If it needs a rewrite of the table, another comparison of keys or a column for the source tables, that is
+        committed first, at the old offset. The batch then starts again, exactly as after a crash. None of those is ever
+        undone, and types only widen, so this ends.
         """
         old, start = self.table.format.row, self.table.state.offset
-        while (stored := self._store_or_reshape(batch, subscriber, old)) is None:
+        while (stored := self._attempt(source, batch, subscriber, old)) is None:
             if self.table.state.offset != start:
                 raise CommitConflictError(f"another writer has changed the table {self.table.format.name}")
             self.table.drop_staged()
         return stored
 
-    def _store_or_reshape(self, batch: Batch, subscriber: str, old: DataType) -> Stored | None:
+    def _attempt(self, source: Source, batch: Batch, subscriber: str, old: DataType) -> Stored | None:
         plan, table = self.plan, self.table
         reads = read_options(plan, headers=table.state.options.get("headers") or plan.debezium)
         decoding = replace(self.decoding(), schemas=batch.schemas, topic=reads.topics is not None)
         version = table.next_version()
-        columns, staged = self._stage(
-            Staging(table.format.storage, version, reads, decoding, plan.registry, batch.shards), batch.partitions
-        )
+        staging = Staging(table.format.storage, version, reads, decoding, plan.schemas, table.comparison, batch.shards)
+        staging, columns, staged = self._stage_with_long_values(staging, batch.partitions)
         for notice in {notice for each in staged for notice in each.notices}:
             table.notify(notice)
+        audit = ChangeAudit(table, Order(batch.growths), staged, partial(self._refreshes, source, batch, staging))
         row, state = self._evolved(columns, decoding.targets)
-        state = self._with_checked_fields(state, decoding.unchecked, staged)
         has_rows = bool(columns.row.fields) and any(each.files for each in staged)
+        state = self._with_checked_fields(state, staging, staged, has_rows=has_rows)
+        state = replace(state, started_ms=state.started_ms if state.offset else batch.planned_ms)
+        if not source.holds_retention:
+            for stream in source.compacted_unread(batch.start, state.started_ms, only_deletions=plan.mode == LATEST):
+                source.report_compaction(stream)
         if (partitions := self._new_partitions(row, has_rows=has_rows)) is not None:
             state = replace(state, options={**state.options, "partition_by": plan.partition_by})
-        files, missing = table.format.prepare(row, partitions, {}), 0
+        if (audited := self._audited(audit, state, row) if plan.mode == LATEST else state) is None:
+            return None
+        files = table.format.prepare(row, partitions, {})
         if files.replaces_all and (table.state.offset or table.format.file_count()):
             table.reshape(files, state)
             return None
-        state, doubtful = self._report_doubtful_nulls(state, staged)
+        state = replace(self._with_dead_letters(audited, batch, staged), subscriber=subscriber)
+        missing, doubtful = self._commit(audit, batch, staging, files, replace(state, offset=batch.end.to_json()))
+        records, dead = sum(each.records for each in staged), sum(each.dead_letters for each in staged)
+        return Stored(records, dead, missing, doubtful, tuple(changes(old, row)))
+
+    def _audited(self, audit: ChangeAudit, state: State, row: DataType) -> State | None:
+        """Check a batch's keys and columns. Returns None if the table had to change first."""
+        if change_comparison(self.table, audit.staged):
+            return None
+        state = with_keys(self.table, state, audit.staged)
+        if (sources := audit.merged()) is None:
+            return state
+        if audit.needs_labels(sources):
+            self.table.commit_options({"source_tables": True})
+            return None
+        return audit.check_columns(replace(state, sources=sources), dict(row.fields))
+
+    def _refreshes(self, source: Source, batch: Batch, staging: Staging) -> Iterator[list[tuple[str, Place]]]:
+        for later in source.batches_after(batch.end):
+            task = replace(staging, decoding=replace(staging.decoding, schemas=later.schemas))
+            found = self.table.run(later.partitions, task.refreshes, estimated_size(later.partitions))
+            yield [each for some in found for each in some]
+
+    def _with_dead_letters(self, state: State, batch: Batch, staged: Sequence[Staged]) -> State:
         letters = [file for each in staged for file in each.dead_letter_files]
         is_rebuilt = not state.offset and self.dead_letters is not None and self.dead_letters.format.file_count() > 0
         replaying = (state.replaying or is_rebuilt) and (batch.complete_as_of is None or bool(letters))
-        state = replace(
-            state, subscriber=subscriber, offset=batch.end.to_json(), dead_letters=letters, replaying=replaying
-        )
-        warnings: list[str] = []
-        if plan.mode == LATEST:
-            state, warnings = with_keys(table, state, staged)
-            missing = store_latest(table, batch, version, files, state, staged)
-        else:
-            table.commit(version, files, state, Edit(packed(Input(file) for each in staged for file in each.files)))
-        records, dead = sum(each.records for each in staged), sum(each.dead_letters for each in staged)
-        return Stored(records, dead, missing, doubtful, tuple(changes(old, row)), tuple(warnings))
+        return replace(state, dead_letters=letters, replaying=replaying)
 
-    def _with_checked_fields(self, state: State, unchecked: frozenset[str], staged: Sequence[Staged]) -> State:
-        """Remember the omitted fields that differ from the key. Raises `JobError` if one has always equalled it."""
-        seen = {pair for each in staged for pair in each.equals_key}
-        for name in sorted(unchecked):
-            if (name, False) in seen:
-                state = replace(state, checked_fields=[*(state.checked_fields or ()), name])
-            elif (name, True) in seen:
-                files = (file for each in staged for file in (*each.files, *each.dead_letter_files))
-                self.table.format.storage.delete(file.path for file in files)  # no later run may come to do so
-                raise key_field_error(name)
-            elif not self.shared and any(each.files for each in staged):
-                self.table.notify(f"the first records have no value in the omitted field {name}; check its name")
-        return state
+    def _commit(
+        self, audit: ChangeAudit, batch: Batch, staging: Staging, files: FileLayout, state: State
+    ) -> tuple[int, int]:
+        """Returns how many omitted values the table did not have, and how many stored nulls are doubtful."""
+        table, seen = self.table, self._long_values(audit.staged)
+        state = replace(state, long_fields=seen.fields)
+        columns = {field: table.naming.column((), field) or "" for field in seen.without_placeholder()}
+        nulls = Counter({columns[field]: count for field, count in seen.doubtful_nulls().items() if columns[field]})
+        if self.plan.mode != LATEST:
+            units = packed(Input(file) for each in audit.staged for file in each.files)
+            table.commit(staging.version, files, state, Edit(units))
+            return self._report_nulls(Counter(), nulls)
+        meanings = {column: table.accepted().meaning_of_nulls(column) for column in columns.values()}
+        for column in nulls:
+            if (meaning := meanings[column]) is not None:
+                state = table.with_accepted(state, meaning, column)
+        carried = {columns[field] for field in staging.decoding.carried & columns.keys()}
+        undecided = frozenset(column for column in carried if meanings[column] is None)
+        missing = store_latest(audit, batch, staging.version, files, state, undecided)
+        doubtful = Counter({column: count for column, count in missing.items() if column in carried})
+        return self._report_nulls(missing - doubtful, doubtful)
 
-    def _report_doubtful_nulls(self, state: State, staged: Sequence[Staged]) -> tuple[State, int]:
-        """Warn of nulls that may stand for long values. Returns the state with the long fields, and the count."""
-        seen, total = LongValues(state.long_fields), 0
+    def _report_nulls(self, missing: Counter[str], doubtful: Counter[str]) -> tuple[int, int]:
+        for column, count in missing.items():
+            log.warning(
+                "table %s: Debezium omitted the column %s of %d rows, and there is no earlier value, so it is null; "
+                "unless that arrives late, take a new snapshot", self.table.format.name, column, count,
+            )  # fmt: skip
+        for column in doubtful:
+            self.table.notify(
+                f"nulls in the column {column} may be wrong, because Debezium can send null for an unchanged long "
+                "value; if the source is a PostgreSQL table without REPLICA IDENTITY FULL, set that and take a new "
+                "snapshot"
+            )
+        return missing.total(), doubtful.total()
+
+    def _with_checked_fields(
+        self, state: State, staging: Staging, staged: Sequence[Staged], *, has_rows: bool
+    ) -> State:
+        """Remember the omitted fields that records have, and that differ from the key.
+
+        Raises `JobError` if one has always equalled the key, or if no record has had it, as after a misspelling.
+        """
+        try:
+            samples = {pair for each in staged for pair in each.equals_key}
+            for name in sorted(staging.decoding.unchecked):
+                if (name, False) in samples:
+                    state = replace(state, checked_fields=[*(state.checked_fields or ()), name])
+                elif (name, True) in samples:
+                    raise key_field_error(name)
+            seen = {name for each in staged for name in each.seen}
+            if self.siblings is not None:
+                self.siblings.add_seen(seen)
+                seen |= self.siblings.seen() & staging.decoding.unseen
+            if has_rows or any(each.dead_letters for each in staged):
+                state = self.table.despite([_absence(name) for name in sorted(staging.decoding.unseen - seen)], state)
+                seen = set(staging.decoding.unseen)
+            return replace(state, seen_fields=sorted(seen.union(state.seen_fields or ())) or None)
+        except JobError:
+            storage = staging.storage  # no later run may come to delete the staged values
+            storage.delete([path for path in storage.listing(STAGING) if version_of(path) == staging.version])
+            raise
+
+    def _long_values(self, staged: Sequence[Staged]) -> LongValues:
+        seen = LongValues(self.table.state.long_fields)
         for each in staged:
             seen.merge(each.long_values)
-        for name, count in seen.doubtful_nulls().items():
-            if column := self.table.naming.column((), name):
-                total += count
-                self.table.notify(
-                    f"nulls in the column {column} may be wrong, because Debezium can send null for an unchanged long "
-                    "value; if the source is a PostgreSQL table without REPLICA IDENTITY FULL, set that and take a "
-                    "new snapshot"
-                )
-        return replace(state, long_fields=seen.fields), total
+        return seen
+
+    def _stage_with_long_values(
+        self, staging: Staging, units: Sequence[Partition]
+    ) -> tuple[Staging, Columns, list[Staged]]:
+        """Stage a batch, and once more if it is the first to show what the nulls of some field can stand for."""
+        columns, staged = self._stage(staging, units)
+        seen = self._long_values(staged)
+        carried = self._carried(seen)
+        if not (carried ^ staging.decoding.carried) & seen.with_nulls():
+            return staging, columns, staged
+        staging = replace(staging, decoding=replace(staging.decoding, carried=carried))
+        return staging, *self._stage(staging, units)
 
     def _stage(self, staging: Staging, units: Sequence[Partition]) -> tuple[Columns, list[Staged]]:
         """Run the staging tasks, and merge their columns. A task whose new columns conflict with those of another runs
@@ -237,7 +328,7 @@ class BatchWriter:
         for transform, name in wanted or ():
             allowed = _PARTITION_TYPES.get(transform, TIMES)
             if name not in kinds:
-                if has_rows and not self.shared:
+                if has_rows and not self.plan.shared:
                     raise OptionError(
                         f"there is no column {name} to partition by; check its name, or {advice((name,), 'TYPE')}"
                     )
@@ -292,6 +383,14 @@ class BatchWriter:
             self._deliver_dead_letters()
             self.dead_letters.merge_small_files()
             self.table.rearrange(replace(self.table.state, dead_letters=()))
+
+
+def _absence(name: str) -> Doubt:
+    text = (
+        f"no record has had the omitted field {name}; if that is misspelled, correct --omit and add --stop-omitting "
+        f"'{name}', and if it is right, pass"
+    )
+    return Doubt(ABSENT, name, text)
 
 
 def _delivered(reader: RowReader, files: Sequence[DataFile], storage: Storage, staged: TableFile) -> RowNumbers:

@@ -37,12 +37,13 @@ RECORD_COLUMNS = {
 """The columns that describe a record, as opposed to those of its value."""
 HEADERS = "_headers"
 HEADERS_TYPE = array_of(struct_of([("key", STRING), ("value", DataType("binary"))]))
-OPERATION, SOURCE_POSITION = "_operation", "_source_position"
+OPERATION, SOURCE_POSITION, SOURCE_TABLE = "_operation", "_source_position", "_source_table"
 OPTIONAL_COLUMNS = {
     "headers": {HEADERS: HEADERS_TYPE},
     "change_columns": {OPERATION: STRING, SOURCE_POSITION: DataType("bigint")},
+    "source_tables": {SOURCE_TABLE: STRING},
 }
-"""The columns about a record that each option adds."""
+"""The columns about a record that each option adds. The job sets the last one itself."""
 OPTIONAL_TYPES = {name: kind for columns in OPTIONAL_COLUMNS.values() for name, kind in columns.items()}
 CHANGE_TYPE = "_change_type"
 """The column of Delta's change feed that says what happened to a row."""

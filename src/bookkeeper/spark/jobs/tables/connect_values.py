@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from ....streams.rows.types import DataType
 from .conversions import Convert
-from .logical_types import Field, Shape, list_field, logical_field, map_field, struct_field
+from .logical_types import Field, Form, Shape, list_field, logical_field, map_field, struct_field
 
 START = r'^\s*\{\s*"schema"\s*:\s*'
 MAX_SCHEMAS = 32
@@ -61,7 +61,7 @@ class Wrappers:
         found = Wrapper(text[: payload.end()].encode(), None, None)
         with suppress(ValueError, TypeError, LookupError, AttributeError):
             field = self._field(schema)
-            shape = Shape(field.kind, str(schema.get("name", "")), from_connect=True, converted=field.converted)
+            shape = Shape(field.kind, str(schema.get("name", "")), True, "connect", field.form, field.filled_columns)
             found = found._replace(field=field, shape=shape)
         self._known = [found, *self._known[:MAX_SCHEMAS]]
         return found
@@ -69,15 +69,20 @@ class Wrappers:
     def _field(self, schema: Any) -> Field:
         match schema["type"]:
             case "struct":
-                plain = struct_field({each["field"]: self._field(each) for each in schema["fields"]})
+                filled = [each["field"] for each in schema["fields"] if _is_filled(each)]
+                plain = struct_field({each["field"]: self._field(each) for each in schema["fields"]}, filled)
             case "array":
                 items = list_field(self._field(schema["items"]))
-                plain = Field(items.kind, lambda value: items.prepared(_only(list)(value)), items.converted)
+                plain = Field(items.kind, lambda value: items.prepared(_only(list)(value)), items.form)
             case "map":
                 plain = map_field(self._field(schema["keys"]), self._field(schema["values"]))
             case scalar:
                 plain = _SCALARS[scalar]
         return logical_field(plain, schema.get("name"), schema.get("parameters") or {}, key=self._keys)
+
+
+def _is_filled(field: Any) -> bool:
+    return field.get("default") is not None or not field.get("optional", False)
 
 
 def _only(kind: type) -> Convert:
@@ -97,8 +102,8 @@ def _bytes(value: Any) -> bytes | Decimal:
 _SCALARS = {
     **dict.fromkeys(("int8", "int16", "int32"), Field(DataType("int"), _only(int))),
     "int64": Field(DataType("bigint"), _only(int)),
-    "float": Field(DataType("float"), float),
-    "double": Field(DataType("double"), float),
+    "float": Field(DataType("float"), float, Form.NUMBER),
+    "double": Field(DataType("double"), float, Form.NUMBER),
     "boolean": Field(DataType("boolean"), _only(bool)),
     "string": Field(DataType("string"), _only(str)),
     "bytes": Field(DataType("binary"), _bytes),

@@ -7,6 +7,7 @@ import hashlib
 import json
 import uuid
 from contextlib import suppress
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 NEW_KEY_HEADER = "__debezium.newkey"
@@ -21,6 +22,15 @@ _LISTS = [*([each] for each in (*_SCALARS, _BYTES, _UUID, (_TEXT, _TEXT))), list
 _PLACEHOLDERS: dict[type, Any] = {str: _SCALARS, bytes: [_BYTES], list: _LISTS, dict: [{_TEXT: _TEXT}]}
 
 
+class Source(NamedTuple):
+    """The table in the database, as far as an event names it."""
+
+    name: str = ""
+    """The connector's name, the database, the schema and the table, with dots between them."""
+    topics: tuple[str, ...] = ()
+    """The names that Debezium can give the topic that has only this table."""
+
+
 class Change(NamedTuple):
     """What a record does to the row of its key."""
 
@@ -33,6 +43,9 @@ class Change(NamedTuple):
     """The time in the database, in epoch milliseconds."""
     may_omit: bool = False
     """Whether it may be from a PostgreSQL table without REPLICA IDENTITY FULL, whose updates omit long values."""
+    table: Source | None = None
+    """None for a record that is not known to come from a database."""
+    before: Any = None
 
     @property
     def source(self) -> tuple[int | None, int | None, bool]:
@@ -56,8 +69,19 @@ def change_of(event: Any) -> Change:
     if not isinstance(row, dict | None):
         raise ValueError("the fields before and after must be objects")
     source = found if isinstance(found := event.get("source"), dict) else {}
-    may_omit = "lsn" in source and event.get("before") is None
-    return Change(operation, row, _position(source), _integer(source.get("ts_ms")), may_omit)
+    before = event.get("before")
+    may_omit = "lsn" in source and before is None
+    try:
+        table = _source(source.get("name"), source.get("db"), source.get("schema"), source.get("table"))
+    except TypeError:
+        raise ValueError("the field source must name its table with text") from None
+    return Change(operation, row, _position(source), _integer(source.get("ts_ms")), may_omit, table, before)
+
+
+@lru_cache(4096)
+def _source(connector: str | None, database: str | None, schema: str | None, table: str | None) -> Source:
+    name = ".".join(filter(None, (connector, database, schema, table)))
+    return Source(name, (name, f"{connector}.{schema}.{table}"))
 
 
 def unavailable_fields(row: dict[str, Any]) -> list[str]:

@@ -6,7 +6,7 @@ a new column decides its type.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -32,24 +32,28 @@ from .columns import (
     OPERATION,
     PARTITION,
     SOURCE_POSITION,
+    SOURCE_TABLE,
     STRING,
     TIMESTAMP,
     TXID,
     Columns,
     as_text,
     children_of,
+    column_type,
 )
 from .connect_values import START, Wrappers
 from .conversions import Targets
-from .debezium import NEW_KEY_HEADER, OLD_KEY_HEADER, TOMBSTONE, Change, change_of, unavailable_fields
+from .debezium import NEW_KEY_HEADER, OLD_KEY_HEADER, TOMBSTONE, Change, Source, change_of, unavailable_fields
 from .json_values import JsonReader, parse_json
+from .key_kinds import Comparison
 from .keys import Keys
 from .logical_types import Shape
 from .long_values import LongValues
 from .naming import Naming
-from .omission import Omission, key_field_error
+from .omission import Omission, is_wrapper, key_field_error
 from .ordering import SOURCE, Place, places
 from .registry import FRAME_BYTES, Registry
+from .sightings import Numbered, Sightings
 
 READ_COLUMNS = ("stream", "sequence_id", "txid", "timestamp", "key", "payload")
 """The connector's columns that decoding needs."""
@@ -58,8 +62,10 @@ VALUE, UNAVAILABLE, REKEYED = "value", "unavailable", "rekeyed"
 CHANGE = pa.schema([(DELETED, pa.bool_()), *SOURCE, (UNAVAILABLE, pa.list_(pa.string())), (REKEYED, pa.bool_())])
 """What a decoded record has besides its own columns and `VALUE`, the struct of its value's columns. `UNAVAILABLE` names
 the columns that keep their earlier values, and `REKEYED` marks both records of a changed primary key."""
-EVENT = pa.schema({OPERATION: pa.string(), SOURCE_POSITION: pa.int64()})
+EVENT = pa.schema({OPERATION: pa.string(), SOURCE_POSITION: pa.int64(), SOURCE_TABLE: pa.string()})
 SAMPLE_RECORDS = 16
+REVEALING_CHARACTERS = 6
+"""The length from which a value is unlikely to be part of a key by chance."""
 FIRST_STEP, MAX_STEP = 16, 4096
 """How many records are converted singly before Arrow's parser gets the rest again, with the fields that they had."""
 
@@ -99,6 +105,10 @@ class Decoding:
     omission: Omission = field(default_factory=Omission)
     unchecked: frozenset[str] = frozenset()
     """The omitted fields that are not yet known to differ from the key."""
+    unseen: frozenset[str] = frozenset()
+    """The omitted fields that no record is known to have had."""
+    carried: frozenset[str] = frozenset()
+    """The fields in which a null can stand for an unchanged value."""
 
 
 class _Row(NamedTuple):
@@ -118,7 +128,9 @@ class RecordDecoder:
         self.columns = decoding.columns
         self.rows: list[pa.RecordBatch] = []
         self.dead_letters: list[pa.RecordBatch] = []
-        self.truncations: list[Place] = []
+        self.sightings = Sightings()
+        self.seen: set[str] = set()
+        """The unseen fields that a record has had."""
         self.notices: set[str] = set()
         self.long_values = LongValues({})
         self.equals_key: set[tuple[str, bool]] = set()
@@ -144,7 +156,7 @@ class RecordDecoder:
 
     def _check_keys(self, records: pa.RecordBatch, schema: StreamSchema | None) -> None:
         """Refuse a key with an omitted field. A plain key has no names, so compare it with some of the values."""
-        omission, keys = self._decoding.omission, Keys(self._registry, primary_key=True)
+        omission, keys = self._decoding.omission, Keys(self._registry, Comparison.PRIMARY)
         for key in omission.doubtful_keys(records["key"]):
             for name, _ in omission.found_in(keys.value(key)):
                 raise key_field_error(name)
@@ -153,7 +165,16 @@ class RecordDecoder:
             parts = set(map(as_text, decoded.values() if isinstance(decoded, dict) else [decoded]))
             with suppress(*_BAD):
                 values = omission.found_in(self._change(record["payload"], schema)[1].row)
-                self.equals_key |= {(name, as_text(value) in parts) for name, value in values if value is not None}
+                self.equals_key |= {(name, _reveals(parts, value)) for name, value in values if value is not None}
+
+    def skim(self, records: pa.RecordBatch) -> None:
+        """Only add to the `sightings`, and skip bad records."""
+        for stream in pc.unique(records.column("stream")).to_pylist():
+            some = _where(records, pc.equal(records.column("stream"), stream))
+            for number, value in enumerate(some.column("payload").to_pylist()):
+                with suppress(*_BAD):
+                    self.sightings.add(number, *self._change(value, self._decoding.schemas.get(stream)))
+            self.sightings.locate(partial(self._places, some))
 
     def _regular(self, records: pa.RecordBatch) -> pa.BooleanArray:
         valid = records.column("payload").is_valid()
@@ -174,7 +195,10 @@ class RecordDecoder:
     def _add_plain_json(self, records: pa.RecordBatch) -> pa.RecordBatch:
         """Add the records that Arrow can parse, and return the others."""
         values, regular = records.column("payload"), self._regular(records)
-        if "schema" in dict(self._json.seen.row.fields):
+        fields = dict(self._json.seen.row.fields)
+        if self._decoding.omission.names and is_wrapper(fields):  # Arrow would keep the payload's omitted fields
+            return records
+        if "schema" in fields:
             regular = pc.and_not_kleene(regular, pc.match_substring_regex(values, START))
         if regular.false_count:
             values = pc.if_else(regular, values, b"")
@@ -195,7 +219,8 @@ class RecordDecoder:
                 try:
                     shape, change = self._change(value, schema)
                     if change.operation == "t":
-                        self._truncate(some.slice(number, 1), change)
+                        if not self._decoding.latest:
+                            raise ValueError("a truncation has no row in the mode append; use --mode latest")
                     elif keyless[number] and self._decoding.latest:
                         raise ValueError(_NO_KEY + _NO_PRIMARY_KEY * self._decoding.debezium)
                     else:
@@ -203,8 +228,11 @@ class RecordDecoder:
                         if id(kind) not in groups and kind is not None:
                             self._admit_type(kind)
                         groups.setdefault(id(kind), (kind, []))[1].append(row)
+                    if self._decoding.latest:
+                        self.sightings.add(number, shape, change)
                 except _BAD as error:
                     causes[number] = str(error)
+            self.sightings.locate(partial(self._places, some))
             self._reject(some.take(np.fromiter(causes, int)), list(causes.values()))
             for kind, rows in groups.values():
                 numbers, values, changes = zip(*rows, strict=True)
@@ -220,7 +248,8 @@ class RecordDecoder:
             change = change_of(row)
             if change.row is None or (change.operation == "d" and self._decoding.latest):
                 return Shape(NO_FIELDS), change if change.row is None else change._replace(row=None)
-            return shape and Shape(dict(shape.kind.fields)["before" if change.operation == "d" else "after"]), change
+            part = "before" if change.operation == "d" else "after"
+            return shape and Shape(dict(shape.kind.fields)[part], filled=shape.filled), change
         if shape is not None and shape.from_connect:
             rewritten = isinstance(row, dict) and row.get("__deleted") in ("true", True) and not self._decoding.legacy
             if row is None or rewritten:
@@ -228,7 +257,9 @@ class RecordDecoder:
         if row is None and (shape is None or shape.kind.name == "struct"):
             raise ValueError("the value is null, but not a tombstone")
         flattened = shape is not None and shape.from_connect and shape.name.rpartition(".")[2] == "Value"
-        return shape, Change("u", row, may_omit=flattened)
+        if not flattened or not isinstance(row, dict):
+            return shape, Change("u", row)
+        return shape, Change("r" if row.get("__op") == "r" else "u", row, may_omit=True, table=Source())
 
     def _decode(self, value: bytes) -> tuple[Shape | None, Any]:
         if len(value) >= FRAME_BYTES and value[0] == 0:
@@ -255,7 +286,10 @@ class RecordDecoder:
         omitted = unavailable_fields(row) if from_database and isinstance(row, dict) else []
         if change.may_omit and isinstance(row, dict):
             moved = change.operation == "c" and None in row.values() and _has_header(records, number, OLD_KEY_HEADER)
-            self.long_values.add(row, omitted, incomplete=moved or change.operation == "u")
+            incomplete = moved or change.operation == "u"
+            self.long_values.add(row, omitted, incomplete=incomplete)
+            if incomplete and decoding.carried:
+                omitted += [name for name in decoding.carried if name in row and row[name] is None]
         if omitted and decoding.latest:
             row = row | dict.fromkeys(omitted)
         elif omitted:
@@ -266,13 +300,15 @@ class RecordDecoder:
             rekeyed = _has_header(records, number, NEW_KEY_HEADER)
         row = self._json.convert(row) if shape is None else row
         operation = None if change is TOMBSTONE else change.operation
-        return _Row(number, row, (deleted, *change.source, columns or None, rekeyed, operation, change.position))
+        event = operation, change.position, change.table and change.table.name
+        return _Row(number, row, (deleted, *change.source, columns or None, rekeyed, *event))
 
-    def _truncate(self, record: pa.RecordBatch, change: Change) -> None:
-        if not self._decoding.latest:
-            raise ValueError("a truncation has no row in the mode append; use --mode latest")
-        source = {name: [value] for name, value in zip(SOURCE.names, change.source, strict=True)}
-        self.truncations += places(pa.record_batch(self._described(record) | source))
+    def _places(self, records: pa.RecordBatch, events: Sequence[Numbered]) -> Iterable[Place]:
+        if not events:
+            return ()
+        some = records.take([number for number, _ in events])
+        sources = pa.array([change.source for _, change in events], pa.struct(SOURCE))
+        return places(pa.record_batch(self._described(some) | children_of(sources)))
 
     def _store(
         self, records: pa.RecordBatch, build: Callable[[slice], pa.StructArray], changes: pa.RecordBatch | None = None
@@ -309,6 +345,8 @@ class RecordDecoder:
             raise SchemaError(cause)
 
     def _fitted(self, values: pa.StructArray) -> pa.StructArray:
+        if self._decoding.unseen - self.seen:
+            self.seen |= self._decoding.unseen & self._decoding.omission.named_in(column_type(values.type))
         values = self._decoding.targets.applied(
             self._decoding.naming.of_array(self._decoding.omission.of_array(values))
         )
@@ -360,6 +398,13 @@ class RecordDecoder:
             return (json_text(row) if shape is None else as_text(row)).encode(errors="backslashreplace"), cause
         except _BAD:  # after a colon, and in a library's message, the cause may quote the value
             return None, cause.partition(":")[0] if cause.startswith("the ") else "the value cannot be decoded"
+
+
+def _reveals(key_parts: set[str], value: Any) -> bool:
+    text = as_text(value)
+    if isinstance(value, str) and len(text) >= REVEALING_CHARACTERS:
+        return any(text in part for part in key_parts)
+    return text in key_parts
 
 
 def _has_header(records: pa.RecordBatch, number: int, name: str) -> bool:

@@ -73,7 +73,9 @@ class DeltaFormat(TableFormat):
     def __init__(self, location: str, binding: Binding) -> None:
         place, self.binding = locate(location), binding
         self._store = DeltaStore(place)
-        self.name, self.storage = place.name, Storage(place.name if place.is_local else str(place))
+        self.name, self.storage = place.name, self._store.storage
+        self._options: dict[str, str] = {}
+        """The settings with which the snapshot was opened."""
         self._log = DeltaLog(self.storage, self._store)
         self._history = DeltaHistory(self.storage, self._store, self._log)
         self._number = self._synced = -1
@@ -86,13 +88,20 @@ class DeltaFormat(TableFormat):
         self._counted = -1, 0
         """A commit's number, and the files after it."""
 
+    def exists(self) -> bool:
+        return self._open() is not None
+
     def load(self, initial: DataType) -> None:
+        options = self._store.options()
         if self._number < 0:
             self._table = self._open() or self._create(initial)
         else:
             self.confirm()
-            if self._last[0] > self._number or self._log.has(self._number + 1):
+            if self._options != options:
+                self._table = self._open() or self._table
+            elif self._last[0] > self._number or self._log.has(self._number + 1):
                 self._table.update_incremental()
+        self._options = options
         if self._number != self._table.version():
             self._describe()
 
@@ -100,7 +109,7 @@ class DeltaFormat(TableFormat):
         """Read the table without any cache. Returns None if there is none yet."""
         try:
             exists = not self._store.is_local or self.storage.info("").type != fs.FileType.NotFound
-            table = DeltaTable(self.name, storage_options=self._store.options) if exists else None
+            table = DeltaTable(self.name, storage_options=self._store.options()) if exists else None
         except TableNotFoundError:
             table = None
         except DeltaError as error:
@@ -115,7 +124,7 @@ class DeltaFormat(TableFormat):
         if self._store.is_local:  # `deltalake` would not tell a denial from an outage
             self.storage.locate("")[0].create_dir(f"{self.name}/{LOG}")
         self.storage.delete([CLEANED])
-        table = DeltaTable.create(self.name, schema_of(initial), storage_options=self._store.options)
+        table = DeltaTable.create(self.name, schema_of(initial), storage_options=self._store.options())
         self.binding.check(str(table.metadata().id))
         return table
 
@@ -165,16 +174,15 @@ class DeltaFormat(TableFormat):
         self._log.sync(range(max(self._synced + 1, self._number - 8), self._number + 1))
         self._synced = self._number
 
-    def check_commits(self, *, replays: bool) -> None:
+    def check_commits(self, *, replays: bool) -> int | None:
+        lost = self._log.lost_statement(self._head, self._checkpoint.version)
         if (gap := self._log.first_gap(self._head, self._checked or self._checkpoint.version)) is not None:
-            before = DeltaTable(self.name, version=gap.number - 1, storage_options=self._store.options)
+            before = DeltaTable(self.name, version=gap.number - 1, storage_options=self._store.options())
             if before.transaction_version(VERSION_KEY) != gap.parent:
                 self._roll_back(gap, before, replays=replays)
-            self.binding.notify(
-                f"another writer has overwritten a commit of the job before version {gap.number}, but a checkpoint has "
-                "that commit, so the other one has no effect; repeat its statement"
-            )
+            lost = self._log.lost_statement(self._log.read(gap.number - 1), gap.parent) or lost
         self._checked = self._checkpoint.version
+        return lost
 
     def _roll_back(self, gap: Gap, before: DeltaTable, *, replays: bool) -> None:
         """Restore the version before a gap, as Spark's RESTORE would. The job then reads the later records again."""

@@ -141,6 +141,20 @@ class DeltaLog:
             child = Gap(entry.number, int(entry.info[PARENT_KEY]), changed)
         return child if child is not None and child.parent and entry.number == 0 else found
 
+    def lost_statement(self, head: Entry | None, version: int) -> int | None:
+        """Return the first commit that changes the table, of those where the job's commit `version` should be.
+
+        The caller knows that readers see that commit. If the log lacks it, they get it from a checkpoint, and so miss
+        the commit that has overwritten it.
+        """
+        found = None
+        for entry in takewhile(lambda each: not each.is_restore, self.lineage(head)):
+            if entry.version:
+                return found if entry.version < version else None
+            if entry.changes_table:
+                found = entry.number
+        return None
+
     def last_state(self, last: int) -> str | None:
         """Return the newest state in the log, even if a RESTORE has undone it."""
         entries = filter(None, takewhile(lambda each: each is not None, map(self.read, range(last, -1, -1))))

@@ -5,18 +5,19 @@ from __future__ import annotations
 import re
 from functools import cached_property
 from typing import Any
-from urllib.parse import parse_qsl
 
 from obstore import exceptions, store
 
 from ....streams.archive.location import Location
 from ...errors import OptionError
-from ...files import setting
 from . import azure
+from .failures import BadAccessError
+from .s3 import S3Folder
+from .storage import Storage
 
 
 class DeltaStore:
-    """The settings with which both libraries reach a table. They find missing ones in the environment."""
+    """The settings with which all three libraries reach a table."""
 
     def __init__(self, place: Location) -> None:
         if not (place.is_local or place.is_s3 or place.scheme in azure.SCHEMES):
@@ -26,20 +27,32 @@ class DeltaStore:
             )
         if place.is_local and re.search(r"%[0-9A-Fa-f]{2}", place.name):
             raise OptionError(f"Delta's libraries would decode the % in {place.name}; choose another folder")
+        if place.is_s3:
+            try:
+                place = S3Folder(place).resolved()
+            except OSError as error:
+                raise BadAccessError.of_store(place.name, error) from error
         self.name, self.is_local, self._place = place.name, place.is_local, place
-        self.options = {} if place.is_local else _s3_options(place) if place.is_s3 else azure.storage_options(place)
+        self.storage = Storage(place.name if place.is_local else str(place))
+
+    def options(self) -> dict[str, str]:
+        """Return the settings of `deltalake`, which change when temporary credentials are renewed."""
+        if self.storage.s3 is not None:
+            return self.storage.s3.delta_options()
+        return {} if self.is_local else azure.storage_options(self._place)
 
     @cached_property
     def _target(self) -> Any:
         if self.is_local:
             return store.LocalStore(self.name)
-        options: Any = dict(self.options)
+        prefix = self._place.plain_path.strip("/")
+        if self.storage.s3 is not None:
+            return store.S3Store(prefix=prefix, **self.storage.s3.bucket.obstore_arguments())
+        options: Any = self.options()
         client: Any = {"allow_http": options.pop("allow_http")} if "allow_http" in options else None
-        kind: Any = store.S3Store if self._place.is_s3 else store.AzureStore
-        if not self._place.is_s3:
-            options["account_name"] = self._place.authority.partition("@")[2].partition(".")[0]
-        container, prefix = self._place.host.partition("@")[0], self._place.plain_path.strip("/")
-        return kind(container, prefix=prefix, config=options, client_options=client)
+        container, _, host = self._place.authority.partition("@")
+        options["account_name"] = host.partition(".")[0]
+        return store.AzureStore(container, prefix=prefix, config=options, client_options=client)
 
     def create(self, path: str, data: bytes) -> bool:
         """Write a file atomically, unless it exists. Returns whether this call has created it."""
@@ -50,20 +63,3 @@ class DeltaStore:
         except exceptions.BaseError as error:
             raise OSError(str(error).partition("\n")[0]) from error
         return True
-
-
-def _s3_options(place: Location) -> dict[str, str]:
-    query, options = dict(parse_qsl(place.query)), {}
-    for ours, theirs in (
-        ("access.key", "access_key_id"),
-        ("secret.key", "secret_access_key"),
-        ("session.token", "session_token"),
-    ):
-        if value := setting(f"fs.s3a.bucket.{place.host}.{ours}") or setting(f"fs.s3a.{ours}"):
-            options[f"aws_{theirs}"] = value
-    if "region" in query:
-        options["aws_region"] = query["region"]
-    if "endpoint_override" in query:
-        scheme = query.get("scheme", "https")
-        options |= {"aws_endpoint_url": f"{scheme}://{query['endpoint_override']}", "allow_http": str(scheme == "http")}
-    return options

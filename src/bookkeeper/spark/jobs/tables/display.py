@@ -51,10 +51,11 @@ def can_decode() -> bool:
 class Display:
     """Decodes typed rows; with `decode` also Connect's JSON; and with a `registry` also the values that name a schema.
 
-    Raises `OptionError` if a package is missing or the registry's settings are invalid.
+    The registry finds the schemas' context by the `topic`. Raises `OptionError` if a package is missing or the
+    registry's settings are invalid.
     """
 
-    def __init__(self, registry: Mapping[str, str] | None, *, decode: bool) -> None:
+    def __init__(self, registry: Mapping[str, str] | None, *, decode: bool, topic: str = "") -> None:
         self.failure: BookKeeperError | None = None
         """The registry's failure, after which it is not asked again."""
         self._wrappers: Wrappers | None = None
@@ -65,7 +66,7 @@ class Display:
                 from . import registry as client
 
                 self._wrappers = connect_values.Wrappers()
-                self._registry = client.Registry(registry) if registry else None
+                self._registry = client.Registry(client.RegistryAccess(registry, topic)) if registry else None
             except ImportError as error:
                 raise OptionError(
                     f"decoding needs the package {error.name}: {install_hint('arrow,registry')}"
@@ -82,7 +83,7 @@ class Display:
     def _show(self, record: TopicRecord) -> Shown:
         if record.key and self._wrappers:
             with suppress(*_BAD):  # a binary number also starts with a zero byte
-                record = record._replace(key=self._decoded(record.key))
+                record = record._replace(key=self._decoded(record.key, is_key=True))
         if record.value is None:
             return Shown(record)
         try:
@@ -91,21 +92,23 @@ class Display:
             return Shown(record, str(error))
         return Shown(record if value is record.value else record._replace(value=value))
 
-    def _decoded(self, data: bytes) -> bytes:
+    def _decoded(self, data: bytes, *, is_key: bool = False) -> bytes:
         if len(data) >= _FRAME_BYTES and data[0] == 0:
-            return self._framed(int.from_bytes(data[:_FRAME_BYTES]), data[_FRAME_BYTES:])
+            return self._framed(int.from_bytes(data[:_FRAME_BYTES]), data[_FRAME_BYTES:], is_key=is_key)
         if self._wrappers and (wrapper := self._wrappers.of(data)) and wrapper.field:
             return _typed_json(*wrapper.decode(data))
         return data
 
-    def _framed(self, schema_id: int, body: bytes) -> bytes:
+    def _framed(self, schema_id: int, body: bytes, *, is_key: bool) -> bytes:
         if self._registry is None:
             raise ValueError(
                 f"the value may name schema {schema_id} of a schema registry; pass --registry to decode it"
             )
         if self.failure is None:
+            from .registry import Decoded
+
             try:
-                decode = self._registry.decoder(schema_id)
+                decode = self._registry.decoder(schema_id, Decoded.SHOWN_KEY if is_key else Decoded.VALUE)
             except BookKeeperError as error:
                 self.failure = error
             else:

@@ -49,7 +49,7 @@ def purge_marked_rows(table: Table) -> bool:
 
 def forget_notes(table: Table, complete_as_of: float) -> None:
     """Drop the old notes and pending rows of an idle table, as its next batch would. They have deleted keys."""
-    state, horizon = table.state, (complete_as_of - max(NOTE_SECONDS, _rewrite_age(table))) * 1e6
+    state, horizon = table.state, (complete_as_of - NOTE_SECONDS) * 1e6
     notes, pending = (
         [file for file in some if version_of(file.path) > horizon] for some in (state.tombstones, state.pending)
     )
@@ -79,7 +79,7 @@ def _unproven_files(table: Table, seconds: float) -> list[str]:
 
 def report_delays(table: Table) -> tuple[str, ...]:
     """Log and return what can keep deleted rows for too long. Call it after a cleaning."""
-    if table.erase_after is None:
+    if table.erase_after is None or not table.reports_delays:
         return ()
     history, left = math.floor(table.format.retention), table.erase_after - _rewrite_age(table)
     delays = table.format.holders(left) + _unproven_files(table, left)

@@ -35,6 +35,10 @@ class RefusalError(BookKeeperError):
 class BadAccessError(RefusalError, OptionError):
     """A store or a catalog does not accept the job's settings."""
 
+    @classmethod
+    def of_store(cls, location: str, error: OSError) -> BadAccessError:
+        return cls(f"cannot access {location}: {error}; check the endpoint and credentials")
+
 
 class RegistryRefusalError(BadAccessError):
     """The schema registry does not accept the job's settings. Only a batch with records can show that."""

@@ -116,6 +116,9 @@ class TableFormat(ABC):
     """The format's own default for `retention`."""
 
     @abstractmethod
+    def exists(self) -> bool: ...
+
+    @abstractmethod
     def load(self, initial: DataType) -> None:
         """Read the table's current state. It is created with the columns `initial` if the job has never seen it.
 
@@ -129,9 +132,13 @@ class TableFormat(ABC):
         Raises `JobError` if the table is gone or replaced, and otherwise `CommitConflictError`.
         """
 
-    def check_commits(self, *, replays: bool) -> None:  # noqa: B027
+    def check_commits(self, *, replays: bool) -> int | None:  # noqa: ARG002
         """Check that the job's recent commits still exist. If one is lost, and the job `replays` its source after a
-        rollback, roll the table back. Raises `CommitConflictError` after that, and otherwise `JobError`."""
+        rollback, roll the table back. Raises `CommitConflictError` after that, and otherwise `JobError`.
+
+        Returns the number of an owner's commit that was lost instead, if that would have changed the table.
+        """
+        return None
 
     def close(self) -> None:  # noqa: B027
         """Close any connections."""

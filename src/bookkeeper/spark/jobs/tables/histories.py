@@ -16,7 +16,7 @@ from enum import IntEnum
 from functools import cmp_to_key
 from typing import Any, NamedTuple
 
-from .ordering import Order, Place
+from .ordering import Order, Place, Truncations
 
 LINKED_ORIGINS = r"(true|false), true\]"
 """Matches the encoded origins that have a `linked` one."""
@@ -44,6 +44,8 @@ class Version:
     origins: str | None = None
     """The result of `Origins.encode`, if an earlier batch has read it."""
     seen: int = 0
+    table: str | None = None
+    """The source table of a new change event."""
 
 
 class Origin(NamedTuple):
@@ -85,8 +87,10 @@ class Origins(NamedTuple):
 class Histories:
     """Replays the keys of a batch. Call `linked` only after all of them."""
 
-    def __init__(self, order: Order, truncation: Place | None) -> None:
-        self._order, self._truncation = order, truncation
+    def __init__(self, order: Order, truncations: Truncations, partial_truncations: Truncations) -> None:
+        self._order = order
+        self._truncations = truncations
+        self._partial_truncations = partial_truncations
         self._sort_key = cmp_to_key(self._compare)
         self.old_rows: dict[int | None, tuple[Version, Origins]] = {}
         """Each deletion and the row before it, by source position."""
@@ -100,6 +104,8 @@ class Histories:
 
     def replay(self, versions: Sequence[Version]) -> tuple[Version | None, Origins]:
         """Return the last version of a key, if any is left, and the origins of its values."""
+        if self._partial_truncations.places:
+            versions = self._without_parents_copies(versions)
         partitions, deletions = defaultdict(list), dict[int, Place]()
         for each in sorted(_with_note(versions), key=lambda each: (each.kind == Kind.NEW, each.place[1:3], each.kind)):
             if each.origins is not None and each.kind != Kind.PENDING and (awaited := Origins.stored_in(each).deletion):
@@ -114,6 +120,14 @@ class Histories:
             origins, previous = self._applied(origins, each), each
             last = last if each.kind == Kind.PENDING else each
         return last, origins._replace(deletion=next(iter(deletions.values()), None))
+
+    def _without_parents_copies(self, versions: Sequence[Version]) -> list[Version]:
+        """Drop the row that a snapshot has sent for a partitioned table, if it has it in a truncated partition too."""
+        snapshot = [each for each in versions if each.place.snapshot]
+        truncated = {each.place.position for each in snapshot if self._truncations.removes(each.table, each.place)}
+        of_parents = (each for each in snapshot if self._partial_truncations.removes(each.table, each.place))
+        copies = {each for each in of_parents if each.place.position in truncated}
+        return [each for each in versions if each not in copies]
 
     def _effective(self, run: Sequence[Version], deletions: dict[int, Place]) -> Iterator[Version]:
         """Yield a partition's versions, without those that were truncated or sent again.
@@ -130,7 +144,7 @@ class Histories:
                     each.place = each.place._replace(position=deletion.position, committed=deletion.committed)
                 if live is not None and each.place.is_repeated_after(live):
                     continue
-                if self._truncation is not None and self._order.is_truncated(each.place, self._truncation):
+                if self._truncations.removes(each.table, each.place):
                     continue
             live = None if each.deleted else each.place
             yield each

@@ -117,6 +117,9 @@ class IcebergFormat(TableFormat):
         assert table is not None, "a table that has existed is missed with an error"
         return table
 
+    def exists(self) -> bool:
+        return self._find(history=False) is not None
+
     def confirm(self) -> None:
         if isinstance(self._catalog, FolderCatalog):  # in a catalog, a table keeps its folder under any name
             self._load(history=False)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import cache
 from typing import TypeVar
@@ -20,10 +20,11 @@ from ....streams.rows.types import struct_of
 from .columns import KEY, OFFSET, PARTITION, RECORD_COLUMNS, TIMESTAMP, TXID, conformed, schema_of
 from .formats import DataFile
 from .index_format import DamagedIndexError, IndexBuilder, IndexReader, hashes_of
+from .key_kinds import Comparison
 from .keys import IDENTITY, Keys
 from .layout import TableFile, version_of
 from .ordering import SOURCE
-from .registry import connected
+from .registry import RegistryAccess, connected
 from .rows import RowReader, read_parquet
 
 log = logging.getLogger(__name__)
@@ -43,13 +44,15 @@ class Indexes:
     """The indexes of a table. A `TableFile` is a file of notes here."""
 
     reader: RowReader
-    primary_key: bool
-    registry: Mapping[str, str] | None
+    comparison: Comparison
+    registry: RegistryAccess | None
     folder: str
 
     def path(self, file: DataFile | TableFile) -> str:
-        facts = f"{file.path} {file.size} {self.primary_key} {self.registry is not None}"
-        facts += " 2" * self.primary_key  # since release 0.7.0, plain JSON is decoded too
+        has_registry = self.registry is not None
+        facts = f"{file.path} {file.size} {self.comparison is Comparison.PRIMARY} {has_registry}"
+        if has_registry or self.comparison is not Comparison.EXACT:  # the other identities have never changed
+            facts += f" {self.comparison.name} 3"
         return f"{self.folder}/{hashlib.sha256(facts.encode()).hexdigest()[:32]}.keys"
 
     def _name(self, file: DataFile | TableFile) -> str:
@@ -72,7 +75,7 @@ class Indexes:
         except (FileNotFoundError, DamagedIndexError) as error:
             log.debug("building the index of %s: %s", file.path, error)
         with connected(self.registry) as registry:
-            keys, builder = Keys(registry, primary_key=self.primary_key), self.builder()
+            keys, builder = Keys(registry, self.comparison), self.builder()
             for rows in self._rows(file):
                 builder.add(conformed(rows.append_column(IDENTITY, keys.identities(rows[KEY])), schema))
         return use(IndexReader(pa.BufferReader(self.store(file, builder)), self._name(file), schema, gap))

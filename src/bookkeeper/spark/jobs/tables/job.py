@@ -1,7 +1,7 @@
 """Runs the job that writes tables: schedules each table's steps, retries them, and reports progress.
 
-Tables share nothing but the connection and the tasks' runner. Each has at most one step in flight, and only the thread
-that called the job changes a schedule.
+Tables share nothing but the connection, the tasks' runner and their `Siblings`. Each has at most one step in flight,
+and only the thread that called the job changes a schedule.
 """
 
 from __future__ import annotations
@@ -33,12 +33,15 @@ from ...streaming.subscription import Subscription
 from ...typed import stored_type
 from ..running import dataframe_job, spark_errors
 from .columns import NO_FIELDS, RECORD_COLUMNS, column_type
+from .doubts import ABSENT, DoubtError
 from .failures import classified, is_cluster_outage, is_transient
-from .pipeline import Pipeline
-from .plan import REPORTED_TEXTS, TablePlan, TableReport, parse_fields
+from .pipeline import Pipeline, stored_state
+from .plan import REPORTED_TEXTS, TablePlan, TableReport
 from .registry import Registry
 from .runner import TaskRunner
+from .siblings import Siblings
 from .source import Source, read_options
+from .state import State
 
 log = logging.getLogger(__name__)
 
@@ -126,25 +129,29 @@ class _Job:
         self._started, self._reads = time.monotonic(), read_options(plan).reads
         default = RETRY_FOLLOWING if plan.follow else RETRY_ONCE
         self._timeout = default if plan.retry_timeout is None else plan.retry_timeout
-        if plan.registry is not None:
-            Registry(plan.registry).close()  # fails now for invalid settings
+        if plan.schemas is not None:
+            Registry(plan.schemas).close()  # fails now for invalid settings
         with spark_errors():
             self._declared = _declared(spark, plan.schema)
             self._run = TaskRunner(spark, always_spark="minpartitions" in map(str.lower, plan.options))
+        self._siblings = Siblings(lambda: list(self._schedules), self._peek) if plan.pattern else None
         self._pipelines = {} if plan.pattern else {plan.source: self._pipeline(plan)}
         self._schedules = {name: _Schedule() for name in self._pipelines}
         self._discovery = _Schedule(0.0 if plan.pattern else math.inf)
         self._owners: dict[str, str] = {}
         """The first topic that was found for each table."""
-        self._unchecked = set(parse_fields(plan.omit) if plan.pattern else ())
-        """The omitted fields that may be misspelled. A single table checks its own."""
-        self._known_omissions = set(self._unchecked)
+        self._tried: set[str] = set()
+        self._waiting: set[str] = set()
+        """The tables that lack an omitted field, and wait until all others have had the chance to find it."""
         self._last_read = -math.inf
         """The start of a recent step that stored records, which shows that the cluster worked then."""
         self._notifying, self._callback_errors = threading.Lock(), list[Exception]()
 
     def _pipeline(self, plan: TablePlan) -> Pipeline:
-        return Pipeline(plan, self._declared, self._run, self._notify, shared=self._plan.pattern)
+        return Pipeline(plan, self._declared, self._run, self._notify, self._siblings)
+
+    def _peek(self, topic: str) -> State | None:
+        return stored_state(self._plan.for_topic(topic), self._run)
 
     def run(self) -> TableReport:
         reads = self._reads
@@ -233,26 +240,17 @@ class _Job:
         except BookKeeperError as error:
             if self._callback_errors:
                 raise self._callback_errors[0] from None
-            self._record_failure(name, error)
+            if self._plan.pattern and name not in self._tried and _lacks_omitted_field(error):
+                self._waiting.add(name)
+            else:
+                self._record_failure(name, error)
+        self._tried.add(name)
+        while self._waiting and self._tried.issuperset(self._schedules):
+            self._schedules[self._waiting.pop()] = _Schedule()
         if self._plan.pattern and self._schedules[name].error is not before:
             if self._schedules[name].error is None:
                 log.warning("topic %s: its table works again", name)
             self._notify()
-        if self._unchecked:
-            self._check_omitted()
-        if self._plan.pattern and (pipeline := self._pipelines.get(name)):
-            for field in sorted(pipeline.omitted - self._known_omissions):
-                log.warning("the table of %s omits %s, but those of new topics store it; repeat --omit", name, field)
-            self._known_omissions |= pipeline.omitted
-
-    def _check_omitted(self) -> None:
-        """Warn of the omitted fields that no topic has, once there are records and each table has had a step."""
-        tables = self._measurements().values()
-        if all(at or report.error for report, at in tables) and any(report.records for report, _ in tables):
-            found = (each.found_fields for each in list(self._pipelines.values()))
-            for name in sorted(self._unchecked.difference(*found)):
-                log.warning("no topic's first records have a value in the omitted field %s; check its name", name)
-            self._unchecked.clear()
 
     def _record_failure(self, name: str, error: Exception) -> None:
         plan = self._plan
@@ -301,6 +299,10 @@ class _Job:
                 except Exception as error:
                     self._callback_errors.append(error)
                     raise
+
+
+def _lacks_omitted_field(error: Exception) -> bool:
+    return isinstance(error, DoubtError) and any(each.kind == ABSENT for each in error.doubts)
 
 
 def _conclude(pipeline: Pipeline) -> None:

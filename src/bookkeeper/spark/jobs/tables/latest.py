@@ -6,7 +6,6 @@ as deleted, and `erasure.py` removes them later.
 
 from __future__ import annotations
 
-import logging
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
@@ -17,20 +16,21 @@ from typing import NamedTuple
 import numpy as np
 
 from . import layout
+from .change_audit import ChangeAudit, truncation_doubt
+from .doubts import LOST_NOTES, TRUNCATION, Doubt
 from .exchange import RowNumbers, pieces
 from .formats import DataFile, FileLayout
 from .histories import Kind
 from .index_format import ALL_KEYS, KeyRanges
 from .layout import RECENT, TableFile, packed, small_file_groups, total_size, version_of
-from .ordering import Order, Place
+from .ordering import Truncations
 from .plan import MERGE_ON_READ
 from .source import Batch
+from .source_tables import SourceTables
 from .state import State
 from .table import Edit, Table
-from .tasks import Input, Staged
+from .tasks import Input
 from .updates import DROPPED, OUTCOMES, Found, Resolved, Search, Updating, merge_notes
-
-log = logging.getLogger(__name__)
 
 NOTE_SECONDS = 86_400
 """How long a change is remembered at least."""
@@ -44,12 +44,18 @@ COSTLY_BYTES = 16 << 20
 
 
 def store_latest(
-    table: Table, batch: Batch, version: int, files: FileLayout, state: State, staged: Sequence[Staged]
-) -> int:
-    """Replace the rows of the staged keys. Returns the number of omitted values that the table did not have."""
-    state = _with_existing_notes(table, state)
-    work = _updating(table, batch, version, files, state, staged)
+    audit: ChangeAudit, batch: Batch, version: int, files: FileLayout, state: State, doubtful: frozenset[str]
+) -> Counter[str]:
+    """Replace the rows of the staged keys. A null in a `doubtful` column may stand for an unchanged value.
+
+    Returns the number of omitted values that the table did not have, by column. Raises `DoubtError`.
+    """
+    table, staged = audit.table, audit.staged
+    state = _with_existing_notes(table, batch, state)
+    work = _updating(audit, batch, version, files, state, doubtful)
     every, found = [file for _, file in work.files], _find(table, work, sum(each.records for each in staged))
+    if unlabelled := sum(each.unlabelled for each in found):
+        raise table.stop_for([truncation_doubt(min(work.new_truncations.places), unlabelled)])
     deleted = {number: facts for each in found for number, facts in each.deleted.items()}
     new = [file for each in staged for file in each.files]
     holders = [every[number] for number in deleted] if state.pending or work.omits else []
@@ -58,6 +64,8 @@ def store_latest(
     resolved = table.run(range(work.shards), partial(work.resolve, matches), size)
     if linked := [piece for each in resolved for piece in each.linked]:
         resolved += table.run([linked], work.resolve_linked, size)
+    state = audit.check_parents(state, {name for some in (found, resolved) for each in some for name in each.parents})
+    state = audit.check_nulls(state, (found for each in resolved for found in each.nulled))
     outcomes, patched = _outcomes(resolved), [pair for each in resolved for pair in each.patched]
     dropped = {number: rows.pop(DROPPED) for number, rows in outcomes.items() if DROPPED in rows}
     edit = _removals(table, table.format.files(), deleted, dropped)
@@ -69,22 +77,29 @@ def store_latest(
     added = packed([*kept, *(Input(file) for file, _ in patched)])
     notes = [*state.tombstones, *(file for each in resolved for file in each.notes)]
     notes, pending = _merged_notes(table, version, work.horizon, notes), [f for each in resolved for f in each.pending]
-    state = replace(state, tombstones=notes, pending=pending, truncation=work.truncation)
+    state = _with_settled_sources(replace(state, tombstones=notes, pending=pending), work)
     table.commit(version, files, state, edit._replace(units=[*edit.units, *added]))
-    missing = sum((each.missing for each in resolved), Counter[str]())
-    for column, count in missing.items():
-        log.warning(
-            "table %s: Debezium omitted the column %s of %d rows, and there is no earlier value, so it is null; "
-            "unless that arrives late, take a new snapshot", table.format.name, column, count,
-        )  # fmt: skip
-    return missing.total()
+    return sum((each.missing for each in resolved), Counter[str]())
+
+
+def _with_settled_sources(state: State, work: Updating) -> State:
+    if state.sources is None:
+        return state
+    sources = replace(state.sources, unlabelled=work.unlabelled).settled(work.order, work.horizon // 1000)
+    only = list(sources.truncations.values()) if len(sources.tables) == 1 else []
+    return replace(state, sources=sources, truncation=only[0] if only else None)
 
 
 def _updating(
-    table: Table, batch: Batch, version: int, files: FileLayout, state: State, staged: Sequence[Staged]
+    audit: ChangeAudit, batch: Batch, version: int, files: FileLayout, state: State, doubtful: frozenset[str]
 ) -> Updating:
-    order, keys = Order(batch.growths), [each.keys for each in staged if each.keys is not None]
-    truncation = _last_truncation(order, state.truncation, staged)
+    table, order, staged = audit.table, audit.order, audit.staged
+    keys = [each.keys for each in staged if each.keys is not None]
+    sources = state.sources or SourceTables()
+    new = dict(sources.truncations.items() - audit.known().truncations.items())
+    unlabelled = sources.unlabelled
+    if unlabelled is None:
+        unlabelled = next((name for name in sorted(new) if table.accepted().is_given(TRUNCATION, name)), None)
     kinds: Mapping[Kind, Sequence[DataFile | TableFile]] = {
         Kind.STORED: table.format.files(), Kind.NOTE: state.tombstones, Kind.PENDING: state.pending,
         Kind.NEW: [file for each in staged for file in each.files],
@@ -95,8 +110,11 @@ def _updating(
         files.schema,
         [(kind, file) for kind, some in kinds.items() for file in some],
         order,
-        truncation,
-        truncates=truncation != state.truncation,
+        truncations=Truncations(order, sources.truncations),
+        new_truncations=Truncations(order, new),
+        partial_truncations=audit.partial_truncations(sources),
+        unlabelled=unlabelled,
+        doubtful=doubtful,
         key_ranges=KeyRanges([ALL_KEYS] if state.pending else [one for each in keys for one in each.ranges]),
         indexes=table.indexes,
         # Only after reading to the end is it certain that no older record is still to come.
@@ -182,19 +200,22 @@ def by_partition(files: Iterable[Input]) -> list[list[Input]]:
     return packed(sorted(files, key=lambda each: repr(getattr(each.file, "partition", ()))), layout.SMALL_BYTES)
 
 
-def _last_truncation(order: Order, last: Place | None, staged: Sequence[Staged]) -> Place | None:
-    for place in (place for each in staged for place in each.truncations):
-        if last is None or order.is_truncated(last, place):
-            last = place
-    return last
+def _with_existing_notes(table: Table, batch: Batch, state: State) -> State:
+    """Omit the notes that are gone, after a rollback beyond the retention or a catalog's removal of unknown files.
 
-
-def _with_existing_notes(table: Table, state: State) -> State:
-    """Omit the notes that are gone, after a rollback beyond the retention or a catalog's removal of unknown files."""
+    Raises `DoubtError` if they may be needed. A key's records are in order unless the topic has grown.
+    """
     existing = table.format.storage.listing(RECENT) if state.tombstones or state.pending else {}
-    notes, pending = ([file for file in some if file.path in existing] for some in (state.tombstones, state.pending))
-    if len(notes) + len(pending) < len(state.tombstones) + len(state.pending):
-        table.notify(f"files in {RECENT} are gone, so a record that is still late can bring back a deleted key")
+    notes = [file for file in state.tombstones if file.path in existing]
+    pending = [file for file in state.pending if file.path in existing]
+    lacks_notes = len(notes) < len(state.tombstones)
+    lacks_rows = len(pending) < len(state.pending)
+    if (lacks_notes and batch.growths) or lacks_rows:
+        text = (
+            f"files in {RECENT} are gone, so a late record can bring back a deleted key, or lack its long values; "
+            "restore those files and keep other programs from deleting them, or pass"
+        )
+        state = table.despite([Doubt(LOST_NOTES, "", text)], state)
     return replace(state, tombstones=notes, pending=pending)
 
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from datetime import datetime
 from decimal import Decimal
+from enum import IntEnum
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -18,13 +19,31 @@ _CONNECT, _TIME = "org.apache.kafka.connect.data.", "io.debezium.time."
 _ZONED, _LOCAL = DataType("timestamp"), DataType("timestamp_ntz")
 
 
+class Form(IntEnum):
+    """How far some values differ from those that Connect writes as JSON without a schema, or as Protobuf."""
+
+    PLAIN = 0
+    NUMBER = 1
+    """Decimals or fractions, which JSON without a schema spells otherwise."""
+    TIME = 2
+    """Times, whose unit or spelling neither of those encodings has."""
+
+
 class Field(NamedTuple):
     """A column type, and the function that prepares a non-null decoded value for it, if one is needed."""
 
     kind: DataType
     prepare: Convert | None = None
-    converted: bool = False
-    """Whether a logical type gives some value another form than JSON without a schema has."""
+    form: Form = Form.PLAIN
+    filled: frozenset[str] = frozenset()
+    """The dotted paths within a struct of the fields that have a default or cannot be null."""
+
+    @property
+    def filled_columns(self) -> frozenset[str]:
+        """The `filled` fields of this row, or for a change event, of its field `after`."""
+        if not {"op", "after"} <= dict(self.kind.fields).keys():
+            return self.filled
+        return frozenset(path.removeprefix("after.") for path in self.filled if path.startswith("after."))
 
     def prepared(self, value: Any) -> Any:
         return value if self.prepare is None or value is None else self.prepare(value)
@@ -36,7 +55,10 @@ class Shape(NamedTuple):
     kind: DataType
     name: str = ""
     from_connect: bool = False
-    converted: bool = False
+    encoding: str = ""
+    form: Form = Form.PLAIN
+    filled: frozenset[str] | None = None
+    """The value of `Field.filled_columns`, or None if the encoding does not say."""
 
 
 Decoder = Callable[[bytes], tuple[Shape | None, Any]]
@@ -44,7 +66,7 @@ Decoder = Callable[[bytes], tuple[Shape | None, Any]]
 
 
 def list_field(item: Field) -> Field:
-    return Field(array_of(item.kind), item.prepare and (lambda items: list(map(item.prepared, items))), item.converted)
+    return Field(array_of(item.kind), item.prepare and (lambda items: list(map(item.prepared, items))), item.form)
 
 
 def map_field(key: Field, item: Field) -> Field:
@@ -55,7 +77,7 @@ def map_field(key: Field, item: Field) -> Field:
     return Field(map_of(key.kind, item.kind), prepare)
 
 
-def struct_field(fields: Mapping[str, Field]) -> Field:
+def struct_field(fields: Mapping[str, Field], filled: Collection[str]) -> Field:
     special = {name: field.prepare for name, field in fields.items() if field.prepare}
 
     def prepare(row: dict[str, Any]) -> dict[str, Any]:
@@ -64,27 +86,32 @@ def struct_field(fields: Mapping[str, Field]) -> Field:
         return row | {name: each(value) for name, each in special.items() if (value := row.get(name)) is not None}
 
     kind = struct_of((name, field.kind) for name, field in fields.items())
-    return Field(kind, prepare, any(field.converted for field in fields.values()))
+    form = max((field.form for field in fields.values()), default=Form.PLAIN)
+    nested = (f"{name}.{path}" for name, field in fields.items() for path in field.filled)
+    return Field(kind, prepare, form, frozenset((*filled, *nested)))
 
 
 def logical_field(plain: Field, name: str | None, parameters: Mapping[str, str], *, key: bool) -> Field:
     """Return the field for a schema's name, given that of its underlying type. A `key` keeps its nanoseconds."""
+    if key and name in (f"{_TIME}MicroTimestamp", f"{_TIME}NanoTimestamp"):
+        return plain
     if (name, plain.kind.name) == (f"{_CONNECT}Decimal", "binary"):
         scale, precision = int(parameters["scale"]), int(parameters.get("connect.decimal.precision", 38))
         if 0 <= scale <= precision <= 38:
-            found = Field(DataType("decimal", (), precision, scale), partial(_decimal, scale))
+            found = Field(DataType("decimal", (), precision, scale), partial(decimal_of, scale), Form.NUMBER)
         else:
-            found = Field(STRING, lambda value: f"{_decimal(scale, value):f}")
+            found = Field(STRING, lambda value: f"{decimal_of(scale, value):f}", Form.NUMBER)
     elif key and name == "io.debezium.data.VariableScaleDecimal":
-        found = Field(STRING, lambda value: _decimal(value["scale"], value["value"]))
-    elif (name, plain.kind.name) in _LOGICAL and not (key and name == f"{_TIME}NanoTimestamp"):
+        found = Field(STRING, lambda value: decimal_of(value["scale"], value["value"]), Form.NUMBER)
+    elif (name, plain.kind.name) in _LOGICAL:
         found = _LOGICAL[name, plain.kind.name]
+        found = found._replace(form=Form.PLAIN if found.prepare is None else Form.TIME)
     else:
         return plain
-    return Field(found.kind, lambda value: found.prepared(plain.prepared(value)), found.prepare is not None)
+    return Field(found.kind, lambda value: found.prepared(plain.prepared(value)), found.form)
 
 
-def _decimal(scale: int, value: bytes | Decimal) -> Decimal:
+def decimal_of(scale: int, value: bytes | Decimal) -> Decimal:
     if isinstance(value, Decimal):
         return value
     if abs(scale) > 1 << 20:
@@ -125,6 +152,6 @@ _LOGICAL: dict[tuple[str | None, str], Field] = {
     (f"{_TIME}IsoTimestamp", "string"): Field(_LOCAL, _iso_instant),
     (f"{_TIME}IsoDate", "string"): Field(DataType("date"), lambda text: _iso_instant(text.removesuffix("Z")) // DAY),
     ("io.debezium.data.VariableScaleDecimal", "struct"): Field(
-        STRING, lambda value: f"{_decimal(value['scale'], value['value']):f}"
+        STRING, lambda value: f"{decimal_of(value['scale'], value['value']):f}"
     ),
 }

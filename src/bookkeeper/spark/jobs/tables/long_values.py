@@ -1,7 +1,7 @@
 """Finds the nulls in change events that may stand for an unchanged long value. No I/O.
 
 PostgreSQL omits such values from its log, unless the table has REPLICA IDENTITY FULL. Debezium has no placeholder for
-numerics, bit strings and most arrays, and sends null. That cannot be told from a real null, so it is only reported.
+numerics, bit strings and most arrays, and sends null. That cannot be told from a real null.
 """
 
 from __future__ import annotations
@@ -38,6 +38,12 @@ class LongValues:
     def merge(self, other: LongValues) -> None:
         self.fields |= {name: marked for name, marked in other.fields.items() if not self.fields.get(name)}
         self._nulls += other._nulls
+
+    def without_placeholder(self) -> set[str]:
+        return {name for name, has_placeholder in self.fields.items() if not has_placeholder}
+
+    def with_nulls(self) -> set[str]:
+        return set(self._nulls)
 
     def doubtful_nulls(self) -> dict[str, int]:
         return {name: count for name, count in self._nulls.items() if self.fields.get(name) is False}

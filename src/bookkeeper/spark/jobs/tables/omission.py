@@ -1,6 +1,7 @@
 """Leaves fields out of rows and dead letters. No I/O.
 
-A field is named by its dotted path in the record, in any case. The path passes through arrays.
+A field is named by its dotted path in the record, in any case. The path passes through arrays, and can start in the
+`payload` of Kafka Connect's JSON without a usable schema.
 """
 
 from __future__ import annotations
@@ -27,12 +28,21 @@ def key_field_error(name: str) -> JobError:
     )
 
 
+def is_wrapper(fields: Collection[str]) -> bool:
+    """Return whether these may be the fields of Connect's wrapper around a row."""
+    return "schema" in fields and "payload" in fields
+
+
 class Omission:
     """The fields to omit, in lower case."""
 
     def __init__(self, names: Collection[str] = ()) -> None:
         self.names = frozenset(names)
         self._parents = {"", *(name[: dot.end()] for name in names for dot in re.finditer(r"\.", name))}
+
+    def omits(self, field: str) -> bool:
+        """Return whether a whole top-level field is omitted."""
+        return self._omits(f"{field.lower()}.")
 
     def _omits(self, path: str) -> bool:
         """Return whether a path, which ends with a dot, is omitted. A name with dots counts as nested fields."""
@@ -65,6 +75,8 @@ class Omission:
             return [self.of_value(each, path, unchecked=unchecked) for each in value]
         if not isinstance(value, dict):
             return None if unchecked else value
+        if not path and is_wrapper(value):
+            value = value | {"payload": self.of_value(value["payload"], unchecked=unchecked)}
         paths = ((name, each, f"{path}{name}.".lower()) for name, each in value.items())
         return {
             name: None if self._omits(own) else self.of_value(each, own, unchecked=unchecked)
@@ -98,9 +110,24 @@ class Omission:
         elif isinstance(value, list):
             yield from (found for each in value for found in self.found_in(each, path))
         elif isinstance(value, dict):
+            if not path and is_wrapper(value):
+                yield from self.found_in(value["payload"])
             yield from (
                 found for name, each in value.items() for found in self.found_in(each, f"{path}{name}.".lower())
             )
+
+    def named_in(self, kind: DataType, path: str = "") -> set[str]:
+        """Return the omitted fields that a type has, even if only with nulls."""
+        if self._omits(path):
+            return {name for name in self.names if path.startswith(f"{name}.")} | self._within(path)
+        fields = dict(kind.fields)
+        found = self.named_in(fields["payload"]) if not path and is_wrapper(fields) else set()
+        for name, child in fields.items():
+            found |= self.named_in(child, path if kind.name == "array" else f"{path}{name.lower()}.")
+        return found
+
+    def _within(self, path: str) -> set[str]:
+        return {name for name in self.names if name.startswith(path)}
 
     def doubtful_keys(self, keys: pa.Array) -> set[bytes]:
         """Return the keys that show whether any has such a field: JSON that may name one, and one of each schema."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import pyarrow as pa
@@ -64,6 +64,21 @@ class Order(NamedTuple):
     def is_truncated(self, row: Place, truncation: Place) -> bool:
         return (row.position is None or row.position != truncation.position) and self.precedes(row, truncation)
 
+    def later(self, first: Place | None, second: Place) -> Place:
+        return second if first is None or self.precedes(first, second) else first
+
     def _rank(self, place: Place) -> tuple[int, int, int]:
         passed = (place.partition >= len(ends) or place.offset >= ends[place.partition] for ends in self.growths)
         return (sum(passed) if place.partition >= 0 else -1), place.time, place.partition
+
+
+class Truncations(NamedTuple):
+    """The last truncation of some source tables."""
+
+    order: Order
+    places: Mapping[str, Place]
+
+    def removes(self, table: str | None, row: Place) -> bool:
+        """Return whether a row of a source table is gone."""
+        truncation = None if table is None else self.places.get(table)
+        return truncation is not None and self.order.is_truncated(row, truncation)

@@ -6,23 +6,24 @@ retry is the same as a restart, except that it stays bound to the same tables.
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
+from functools import partial
 from typing import NamedTuple
 
 from pyarrow import fs
 
 from .... import Namespace
+from ....metadata.walking import gather_bounded
 from ....streams.rows.types import DataType
 from ....streams.topics.transactions.blockages import Blockage
 from ...errors import OptionError
 from ...files import locate
+from ...planning import AT_ONCE
 from ...session import Connected
-from ...streaming.changes import report_loss
 from ...streaming.offsets import Offset
 from .batches import BatchWriter
 from .binding import Binding
@@ -36,8 +37,11 @@ from .key_audit import audit_keys, key_faults
 from .layout import METADATA
 from .omission import Omission
 from .plan import LATEST, TablePlan, TableReport, parse_fields
+from .siblings import Siblings
 from .source import End, Source, read_options
+from .state import State
 from .storage import Storage
+from .subscribers import check_other_tables, subscriber_of, take_over
 from .table import Table
 from .tasks import RunTasks
 
@@ -62,13 +66,18 @@ class _Opened(NamedTuple):
 
 
 class Pipeline:
-    """A source and its tables. `shared` says that a pattern has selected it."""
+    """A source and its tables. It has `siblings` if a pattern has selected it."""
 
     def __init__(
-        self, plan: TablePlan, declared: DataType, run: RunTasks, on_progress: Callable[[], None], *, shared: bool
+        self,
+        plan: TablePlan,
+        declared: DataType,
+        run: RunTasks,
+        on_progress: Callable[[], None],
+        siblings: Siblings | None,
     ) -> None:
         self.plan, self.report, self.succeeded = plan, TableReport(), 0.0
-        self._declared, self._run, self._shared = declared, run, shared
+        self._declared, self._run, self._siblings = declared, run, siblings
         self._reads, self._on_progress = read_options(plan), on_progress
         self._end: End | None = None
         """Where a job that runs once stops."""
@@ -76,10 +85,7 @@ class Pipeline:
         self._connections, self._has_opened, self._checked = ExitStack(), False, 0.0
         self._unreleased = False
         self._blockages_due, self._sightings = 0.0, dict[tuple[str, int], int]()
-        self.omitted: frozenset[str] = frozenset()
-        self.found_fields: frozenset[str] = frozenset()
-        """The omitted fields in which a record has had a value."""
-        values = NO_FIELDS if shared else Omission(parse_fields(plan.omit)).of_type(declared)
+        values = NO_FIELDS if plan.shared else Omission(parse_fields(plan.omit)).of_type(declared)
         self._values = storable(values, keep_empty=False) or NO_FIELDS
         if plan.dead_letters is not None and locate(plan.dead_letters).name == locate(plan.table).name:
             raise OptionError("the dead letters need a table of their own")
@@ -111,11 +117,10 @@ class Pipeline:
         for name, binding in self._bindings.items():
             formats.append(_format(plan, name, binding))
             self._connections.callback(formats[-1].close)
-        job = {"source": plan.source, "mode": plan.mode, "debezium": plan.debezium}
-        table, letters = Table(formats[0], plan, job, self._values, self._run), None
+        table, letters = Table(formats[0], plan, _job(plan), self._values, self._run), None
         if plan.dead_letters is not None:
             letters = Table(formats[1], plan, {"source": plan.source, "mode": "dead letters"}, DEAD_LETTER, self._run)
-        writer = BatchWriter(plan, self._declared, table, letters, self._shared)
+        writer = BatchWriter(plan, self._declared, table, letters, self._siblings)
         cleaners = {each: Cleaner(each) for each in (table, letters) if each is not None}
         if self._end is None:  # also fails for a missing source, before a table is created
             self._end = Source(connected, self._reads).end(acknowledged=not plan.follow)
@@ -123,33 +128,53 @@ class Pipeline:
             each.load()
             each.check_commits()
             each.check_folder()
+        if table.is_new:
+            self._compare_with_others(connected, table, min(self._end.positions))
         writer.decoding()
         for each, cleaner in cleaners.items():
             cleaner.discard_attempts(plan.history)
             each.configure()
-        subscriber = self._reads.source_id or table.state.subscriber or _subscriber(table.format)
+        self._share(table)
+        subscriber = self._reads.source_id or self._own_subscriber(connected, table, list(self._end.positions))
         self.report = replace(self.report, subscriber=subscriber)
-        if has_primary_keys := plan.debezium and plan.mode == LATEST:
-            audit_keys(table, plan.registry, again=not self._has_opened)
+        if plan.mode == LATEST:
+            audit_keys(table, again=not self._has_opened)
             faults, duplicates = tuple(key_faults(table.state)), table.state.duplicate_keys or 0
             self.report = replace(self.report, key_warnings=faults, duplicate_keys=duplicates)
         end = None if plan.follow else self._end
-        source = Source(
-            connected, self._reads, subscriber, end, aligned=has_primary_keys, parallelism=self._run.parallelism
-        )
-        self._check_compaction(table, source)
+        aligned = plan.debezium and plan.mode == LATEST
+        source = Source(connected, self._reads, subscriber, end, aligned=aligned, parallelism=self._run.parallelism)
         self._has_opened, self._checked = True, time.monotonic()
         return _Opened(table, writer, source, cleaners)
+
+    def _share(self, table: Table) -> None:
+        if self._siblings is not None:
+            self._siblings.update(self.plan.source, table.state)
+
+    def _compare_with_others(self, connected: Connected[Namespace], table: Table, stream: str) -> None:
+        """Keep a new table from storing what the pattern's other tables omit, or another table of its source."""
+        if self._siblings is not None:
+            self._share(table)
+            table.inherit(*self._siblings.inheritance())
+        subscribers = connected.run(connected.client.subscriptions(stream).list())
+        check_other_tables(table, subscribers, parse_fields(self.plan.stop_omitting))
+
+    def _own_subscriber(self, connected: Connected[Namespace], table: Table, streams: list[str]) -> str:
+        name = subscriber_of(table)
+        connected.run(gather_bounded(partial(take_over, connected.client, name), streams, AT_ONCE))
+        if table.state.subscriber not in ("", name):
+            table.rearrange(replace(table.state, subscriber=name))
+        return name
 
     def _check_compaction(self, table: Table, source: Source) -> None:
         """Report what compaction has removed unread. This must precede `release`, which overwrites the evidence."""
         if (stored := table.state.offset) is None:
             return
-        if streams := source.compacted_unread(Offset.from_json(stored), only_deletions=self.plan.mode == LATEST):
+        reached = Offset.from_json(stored)
+        if streams := source.compacted_unread(reached, table.state.started_ms, only_deletions=self.plan.mode == LATEST):
             table.load()
             if table.state.offset == stored:  # otherwise another run has advanced the subscriber
-                why = "the job's subscriber was missing or ahead of the table, so compaction may have removed "
-                report_loss(self._reads, streams[0], why + "unread records or deletions; a new table avoids stale rows")
+                source.report_compaction(streams[0])
 
     def _loaded(self, connected: Connected[Namespace]) -> _Opened:
         if self._opened is not None:
@@ -170,6 +195,7 @@ class Pipeline:
         The subscriber advances only in the next step, so that a commit that is overwritten meanwhile can be repeated.
         """
         table, writer, source, _ = self._loaded(connected)
+        self._check_compaction(table, source)
         table.configure()
         writer.forget_dead_letters()
         more, polled, stored = writer.finish(), time.time(), table.state.offset
@@ -180,7 +206,7 @@ class Pipeline:
         if batch is not None:
             source.release(reached.start_for(batch.end))  # subscribes to new partitions
             self._update(table, lag=source.lag(reached))
-            result, reached = writer.store(batch, self.report.subscriber), batch.end
+            result, reached = writer.store(source, batch, self.report.subscriber), batch.end
             totals = {name: getattr(self.report, name) + value for name, value in result._asdict().items()}
             self.report = replace(self.report, batches=self.report.batches + 1, **totals)
             more = writer.finish() or batch.complete_as_of is None
@@ -188,8 +214,7 @@ class Pipeline:
             forget_notes(table, polled if self.plan.follow or self._end is None else self._end.time)
         for warning in self.report.key_warnings:
             table.notify(warning)
-        self.omitted = frozenset(table.state.options.get("omit", ()))
-        self.found_fields = frozenset(table.state.checked_fields or ())
+        self._share(table)
         if time.monotonic() >= self._blockages_due if self.plan.follow else not more:
             self._report_blockages(source.blockages(reached))
         self.succeeded = time.time()
@@ -240,37 +265,43 @@ class Pipeline:
                     self.report = replace(self.report, erasure_delays=cleaner.delays)
 
 
-def _format(plan: TablePlan, table: str, binding: Binding) -> TableFormat:
+def stored_state(plan: TablePlan, run: RunTasks) -> State | None:
+    """Return the state of a plan's table, or None if that does not exist."""
+    with closing(_unchecked_format(plan, plan.table, Binding(plan.table))) as found:
+        return Table(found, plan, _job(plan), NO_FIELDS, run).peek()
+
+
+def _job(plan: TablePlan) -> dict[str, object]:
+    return {"source": plan.source, "mode": plan.mode, "debezium": plan.debezium}
+
+
+def _unchecked_format(plan: TablePlan, table: str, binding: Binding) -> TableFormat:
     if plan.format == "delta":
         from .delta import DeltaFormat
 
-        found: TableFormat = DeltaFormat(table, binding)
-    else:
-        try:
-            from .iceberg import IcebergFormat
-        except Exception as error:  # importing PyIceberg reads its configuration
-            raise OptionError(f"cannot load PyIceberg; check the file .pyiceberg.yaml: {error}") from None
-        found = IcebergFormat(table, plan.catalog, binding)
-    if plan.catalog is None and binding.identity is None and _has_other_format(table, plan.format):
+        return DeltaFormat(table, binding)
+    try:
+        from .iceberg import IcebergFormat
+    except Exception as error:  # importing PyIceberg reads its configuration
+        raise OptionError(f"cannot load PyIceberg; check the file .pyiceberg.yaml: {error}") from None
+    return IcebergFormat(table, plan.catalog, binding)
+
+
+def _format(plan: TablePlan, table: str, binding: Binding) -> TableFormat:
+    found = _unchecked_format(plan, table, binding)
+    storage = found.storage if plan.format == "delta" else Storage(table)
+    if plan.catalog is None and binding.identity is None and _has_other_format(storage, plan.format):
         raise OptionError(f"{table} holds a table of another format than {plan.format}; name that format")
     return found
 
 
-def _has_other_format(table: str, format: str) -> bool:
+def _has_other_format(storage: Storage, format: str) -> bool:
     """Check a table's folder. This is the first request to its store, and so shows a wrong address or credential."""
-    storage = Storage(str(locate(table)))
     try:
         if storage.info("_delta_log" if format == "iceberg" else _HINT).type != fs.FileType.NotFound:
             return True
         return format == "delta" and any(path.endswith(".metadata.json") for path in storage.listing(METADATA))
     except OSError as error:
-        if storage.is_local:
+        if (place := locate(storage.location)).is_local:
             raise
-        raise BadAccessError(
-            f"cannot access {locate(table).name}: {error}; check the endpoint and credentials"
-        ) from error
-
-
-def _subscriber(table: TableFormat) -> str:
-    """Derive the subscriber's name from the table's location, so that a failed first run leaves no other behind."""
-    return f"table-{hashlib.sha256(locate(table.storage.location).name.encode()).hexdigest()[:12]}"
+        raise BadAccessError.of_store(place.name, error) from error

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import importlib.util
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, NamedTuple
 
 from ....version import install_hint
 from ...errors import MissingRequirementError, OptionError
+from .doubts import cases_for
+from .registry import RegistryAccess
 
 APPEND, LATEST = "append", "latest"
 COPY_ON_WRITE, MERGE_ON_READ = "copy-on-write", "merge-on-read"
@@ -17,7 +19,7 @@ EPOCH_UNITS = {"s": 10**9, "ms": 10**6, "us": 1000, "ns": 1}
 IDENTITY = "identity"
 REPORTED_TEXTS = ("schema_changes", "erasure_delays", "open_transactions", "key_warnings")
 _PARTITION = re.compile(r"\s*(?:(year|month|day|hour)s?\s*\(\s*([^()]+?)\s*\)|([^()\s][^()]*?))\s*", re.IGNORECASE)
-_PACKAGES = {"delta": ("deltalake", "obstore", "pyroaring"), "iceberg": ("pyiceberg",)}
+_PACKAGES = {"delta": ("deltalake", "obstore", "botocore", "pyroaring"), "iceberg": ("pyiceberg",)}
 _FIXED_OPTIONS = {
     "columns", "rowmode", "includeheaders", "stream", "streams", "streampattern", "topic", "subscribe",
     "subscribepattern", "uri",
@@ -86,6 +88,9 @@ class TablePlan:
     stop_omitting: str = ""
     erase_after: float | None = None
     change_columns: bool = False
+    accept: Sequence[str] = ()
+    shared: bool = False
+    """Whether a pattern has selected the source, so that the options may name columns which it lacks."""
 
     def __post_init__(self) -> None:
         if self.format not in _PACKAGES:
@@ -121,6 +126,11 @@ class TablePlan:
             raise OptionError("the time after which deleted rows are erased must not be negative")
         if self.change_columns and not self.debezium:
             raise OptionError("only change events have an operation and a source position; add --debezium")
+        cases_for(self.source, self.accept)
+
+    @property
+    def schemas(self) -> RegistryAccess | None:
+        return None if self.registry is None else RegistryAccess(self.registry, self.source.partition("/")[0])
 
     def _check_pattern(self) -> None:
         try:
@@ -137,9 +147,8 @@ class TablePlan:
         name = found[1] if found and found.re.groups and (found[1] or "").strip(".") else topic
         name = name if self.catalog is None else re.sub(r"\W", "_", name)
         letters = self.dead_letters and self.dead_letters.replace("{topic}", name)
-        return replace(
-            self, source=topic, table=self.table.replace("{topic}", name), dead_letters=letters, pattern=False
-        )
+        table = self.table.replace("{topic}", name)
+        return replace(self, source=topic, table=table, dead_letters=letters, pattern=False, shared=True)
 
 
 def _require(extra: str, *packages: str) -> None:
@@ -170,7 +179,7 @@ class TableReport:
     unavailable_values: int = 0
     """The values that Debezium omitted and the table did not have, which were stored as null."""
     doubtful_nulls: int = 0
-    """The nulls that Debezium may have sent for unchanged long values."""
+    """The stored nulls that Debezium may have sent for unchanged long values."""
     tables: Mapping[str, TableReport] = field(default_factory=dict, hash=False)
     """With a pattern: the report of each topic. The other fields are then totals."""
     error: str | None = None

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Callable, Mapping
+from datetime import date
+from decimal import Decimal
 from functools import partial
 from typing import Any
 
@@ -13,7 +15,7 @@ from google.protobuf.descriptor import FieldDescriptor as Kind
 from google.protobuf.message import DecodeError
 
 from ....streams.rows.types import DataType, array_of, map_of, struct_of
-from .logical_types import Shape
+from .logical_types import Form, Shape, decimal_of
 
 Field = tuple[DataType, Callable[[Any], Any]]
 """A column type, and the function that converts a decoded value for it."""
@@ -34,12 +36,16 @@ _SCALARS = {
 class ProtobufDecoder:
     """Decodes the messages of one schema file. Recursive messages and `Struct` become JSON text."""
 
-    def __init__(self, schema: str, references: Mapping[str, str], *, keys: bool) -> None:
-        """Both arguments hold base64 file descriptors. `references` has them by the name that imports them."""
+    def __init__(self, schema: str, references: Mapping[str, str], *, keys: bool, sparse: bool) -> None:
+        """Both arguments hold base64 file descriptors. `references` has them by the name that imports them.
+
+        `keys` get the values that they have in other encodings, unless they are `sparse`, and so lack default values.
+        """
         self._pool, self._references, self._added = descriptor_pool.DescriptorPool(), references, set[str]()
         self._file = self._add("registry-schema.proto", base64.b64decode(schema))
         self._messages: dict[tuple[int, ...], tuple[Any, Shape, Callable[[Any], Any]]] = {}
         self._keys = keys
+        self._sparse = sparse
 
     def _add(self, name: str, serialized: bytes) -> descriptor_pb2.FileDescriptorProto:
         file = descriptor_pb2.FileDescriptorProto.FromString(serialized)
@@ -70,14 +76,11 @@ class ProtobufDecoder:
                 names.append(candidates[index].name)
                 candidates = candidates[index].nested_type
             descriptor = self._pool.FindMessageTypeByName(".".join(filter(None, names)))
-            kind, convert = _struct(descriptor, ())
-            if self._keys:  # this form keeps nanoseconds, and omits the defaults of added fields
+            kind, convert = _struct(descriptor, (), key=self._keys)
+            if self._sparse:
                 convert = partial(json_format.MessageToDict, preserving_proto_field_name=True)
-            self._messages[path] = (
-                message_factory.GetMessageClass(descriptor),
-                Shape(kind, descriptor.full_name),
-                convert,
-            )
+            shape = Shape(kind, descriptor.full_name, encoding="protobuf", form=_form(kind))
+            self._messages[path] = message_factory.GetMessageClass(descriptor), shape, convert
         return self._messages[path]
 
 
@@ -104,9 +107,17 @@ def _split_index(value: bytes) -> tuple[tuple[int, ...], bytes]:
     raise ValueError("the value has no valid Protobuf message index")
 
 
-def _struct(message: Any, within: tuple[str, ...]) -> Field:
+def _form(row: DataType) -> Form:
+    names = {kind.name for _, kind in row.fields}
+    if "timestamp" in names:
+        return Form.TIME
+    return Form.PLAIN if names <= {"boolean", "int", "bigint", "string", "binary", "date"} else Form.NUMBER
+
+
+def _struct(message: Any, within: tuple[str, ...], *, key: bool) -> Field:
     fields = [
-        (field.name, field.has_presence, *_field(field, (*within, message.full_name))) for field in message.fields
+        (field.name, field.has_presence, *_field(field, (*within, message.full_name), key=key))
+        for field in message.fields
     ]
 
     def convert(found: Any) -> dict[str, Any]:
@@ -118,25 +129,39 @@ def _struct(message: Any, within: tuple[str, ...]) -> Field:
     return struct_of((name, kind) for name, _, kind, _ in fields), convert
 
 
-def _field(field: Any, within: tuple[str, ...]) -> Field:
+def _field(field: Any, within: tuple[str, ...], *, key: bool) -> Field:
     if field.message_type is not None and field.message_type.GetOptions().map_entry:
-        (key, _), (item, each) = (_single(part, within) for part in field.message_type.fields)
-        return map_of(key, item), lambda found: [(name, each(found[name])) for name in sorted(found)]
-    kind, each = _single(field, within)
+        (index, _), (item, each) = (_single(part, within, key=key) for part in field.message_type.fields)
+        return map_of(index, item), lambda found: [(name, each(found[name])) for name in sorted(found)]
+    kind, each = _single(field, within, key=key)
     repeated = field.is_repeated if hasattr(field, "is_repeated") else field.label == field.LABEL_REPEATED
     return (array_of(kind), lambda found: list(map(each, found))) if repeated else (kind, each)
 
 
-def _single(field: Any, within: tuple[str, ...]) -> Field:
+def _single(field: Any, within: tuple[str, ...], *, key: bool) -> Field:
     if field.enum_type is not None:
         names = {value.number: value.name for value in reversed(field.enum_type.values)}
         return _STRING, lambda number: names.get(number, str(number))
     if (message := field.message_type) is None:
         return DataType("binary") if field.type == Kind.TYPE_BYTES else _SCALARS[field.cpp_type], lambda value: value
+    if key and (found := _key_field(message)) is not None:
+        return found
     if message.full_name == "google.protobuf.Timestamp":
         return DataType("timestamp"), lambda time: time.seconds * 1_000_000 + time.nanos // 1000
     if message.file.name == "google/protobuf/wrappers.proto":
-        return _single(message.fields[0], within)[0], lambda wrapper: wrapper.value
+        return _single(message.fields[0], within, key=key)[0], lambda wrapper: wrapper.value
     if message.full_name in within or message.file.name == "google/protobuf/struct.proto":
         return _STRING, lambda found: json_format.MessageToJson(found, preserving_proto_field_name=True, indent=None)
-    return _struct(message, within)
+    return _struct(message, within, key=key)
+
+
+def _key_field(message: Any) -> Field | None:
+    """Return the field for a message in which Connect's converter writes one of its logical types."""
+    is_debeziums_decimal = message.name == "VariableScaleDecimal" and {*message.fields_by_name} == {"scale", "value"}
+    if message.full_name == "confluent.type.Decimal" or is_debeziums_decimal:
+        return DataType("decimal", (), 38, 0), lambda number: decimal_of(number.scale, number.value)
+    if message.full_name == "google.type.Date":
+        return DataType("date"), lambda day: date(day.year, day.month, day.day)
+    if message.full_name == "google.protobuf.Timestamp":
+        return DataType("timestamp"), lambda time: time.seconds * 1_000_000 + Decimal(time.nanos) / 1000
+    return None

@@ -2,18 +2,24 @@
 
 Only the registry's own response that a schema does not exist counts against a record. Any other failure fails the
 batch, so that an outage or a wrong password makes no dead letters.
+
+An id is unique only within one of the registry's contexts. The registry finds the context by the request's subject.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager, nullcontext
-from typing import Any
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from .... import SchemaError
 from ...errors import OptionError
 from .failures import RegistryRefusalError, RegistryUnavailableError
-from .logical_types import Decoder
+
+if TYPE_CHECKING:  # a plan is checked before Arrow is known to be installed
+    from .logical_types import Decoder
 
 FRAME_BYTES = 5
 """Confluent's framing: a zero byte, then the schema id as a big-endian 32-bit integer."""
@@ -21,21 +27,43 @@ SCHEMA_NOT_FOUND = 40403
 _NUMBERS = ("timeout", "max.retries", "retries.wait.ms", "retries.max.wait.ms", "cache.capacity")
 _DEFAULTS = {"timeout": "30", "max.retries": "0"}
 """The job retries whole batches, so the client need not."""
+_CONTEXT = re.compile(r":\.[^:]+:")
+
+
+class RegistryAccess(NamedTuple):
+    """What a process needs to decode the records of one topic."""
+
+    settings: Mapping[str, str]
+    """Those of Confluent's `SchemaRegistryClient`, as text."""
+    topic: str
+
+
+class Decoded(Enum):
+    """What a decoder is for."""
+
+    VALUE = auto()
+    SHOWN_KEY = auto()
+    """A key, in the form of a value."""
+    KEY = auto()
+    """A key, with the values that it has in the other encodings."""
+    SPARSE_KEY = auto()
+    """Like `KEY`, but Protobuf's fields are left out while they have their defaults, as those of an added field."""
 
 
 class Registry:
     """A connection to a schema registry, which caches a decoder for each schema."""
 
-    def __init__(self, settings: Mapping[str, str], *, legacy: bool = False) -> None:
-        """`settings` are those of Confluent's `SchemaRegistryClient`, as text. Raises `OptionError`."""
+    def __init__(self, access: RegistryAccess, *, legacy: bool = False) -> None:
+        """Raises `OptionError`."""
         from confluent_kafka.schema_registry import SchemaRegistryClient
 
-        self._decoders: dict[tuple[int, bool], Decoder | ValueError | None] = {}
+        self._decoders: dict[tuple[int, Decoded], Decoder | ValueError | None] = {}
+        self._topic = access.topic
         self._legacy = legacy
         self.lost_meaning = False
         """Whether `legacy`, the decoding of release 0.4.0, has ignored a part of a schema."""
         try:
-            given = {**_DEFAULTS, **settings}
+            given = {**_DEFAULTS, **access.settings}
             self._client = SchemaRegistryClient(
                 {key: int(given[key]) if key in _NUMBERS else given[key] for key in given}
             )
@@ -45,24 +73,27 @@ class Registry:
     def close(self) -> None:
         self._client.__exit__()  # type: ignore[no-untyped-call]
 
-    def decoder(self, schema_id: int, *, keys: bool = False) -> Decoder | None:
+    def decoder(self, schema_id: int, use: Decoded = Decoded.VALUE) -> Decoder | None:
         """Return the decoder of a schema, or None for a JSON schema.
 
         Raises `ValueError` if the schema is unknown or unusable, `RegistryUnavailableError` and `OptionError`.
         """
-        if (schema_id, keys) not in self._decoders:
+        if (schema_id, use) not in self._decoders:
             try:
-                self._decoders[schema_id, keys] = self._load(schema_id, keys)
+                self._decoders[schema_id, use] = self._load(schema_id, use)
             except (ValueError, LookupError, TypeError, SchemaError) as error:
-                self._decoders[schema_id, keys] = ValueError(f"schema {schema_id}: {error}")
-        if isinstance(found := self._decoders[schema_id, keys], ValueError):
+                self._decoders[schema_id, use] = ValueError(f"schema {schema_id}: {error}")
+        if isinstance(found := self._decoders[schema_id, use], ValueError):
             raise ValueError(*found.args)
         return found
 
-    def _load(self, schema_id: int, keys: bool) -> Decoder | None:
+    def _load(self, schema_id: int, use: Decoded) -> Decoder | None:
+        subject = f"{self._topic}-{'value' if use is Decoded.VALUE else 'key'}"
+        keys = use in (Decoded.KEY, Decoded.SPARSE_KEY)
         with _translated():
-            schema = self._client.get_schema(schema_id, fmt="serialized")
-            references = dict(self._references(schema, set()))
+            schema = self._client.get_schema(schema_id, subject, fmt="serialized")
+            context = self._context(schema_id, subject) if schema.references else ""
+            references = dict(self._references(schema, context, set()))
         if schema.schema_type == "JSON":
             return None
         assert schema.schema_str is not None
@@ -70,7 +101,7 @@ class Registry:
             from .protobuf_values import ProtobufDecoder
 
             try:
-                return ProtobufDecoder(schema.schema_str, references, keys=keys)
+                return ProtobufDecoder(schema.schema_str, references, keys=keys, sparse=use is Decoded.SPARSE_KEY)
             except Exception as error:  # the registry has accepted the schema, so the records are not at fault
                 raise OptionError(
                     f"cannot load Protobuf schema {schema_id}: {error!r}; the registry must support format=serialized"
@@ -82,20 +113,37 @@ class Registry:
         self.lost_meaning |= legacy and decoder.differs_from_legacy
         return decoder
 
-    def _references(self, schema: Any, seen: set[str]) -> Iterator[tuple[str, str]]:
+    def _context(self, schema_id: int, subject: str) -> str:
+        """Return the prefix of the subjects in a schema's context, which is empty for the default one."""
+        from confluent_kafka.schema_registry.error import SchemaRegistryError
+
+        try:
+            versions = self._client.get_schema_versions(schema_id, subject, deleted=True)
+        except SchemaRegistryError as error:
+            if error.http_status_code == 404:  # a registry without this request has no contexts either
+                return ""
+            raise
+        return _context_of(versions[0].subject or "") if versions else ""
+
+    def _references(self, schema: Any, context: str, seen: set[str]) -> Iterator[tuple[str, str]]:
         """Yield the name and text of each schema that this one uses, dependencies first."""
         for reference in schema.references or ():
             if reference.name not in seen:
                 seen.add(reference.name)
-                used = self._client.get_version(reference.subject, reference.version, True, "serialized").schema
-                yield from self._references(used, seen)
+                subject = reference.subject if _context_of(reference.subject) else context + reference.subject
+                used = self._client.get_version(subject, reference.version, True, "serialized").schema
+                yield from self._references(used, _context_of(subject), seen)
                 yield reference.name, used.schema_str or ""
 
 
+def _context_of(subject: str) -> str:
+    return found[0] if (found := _CONTEXT.match(subject)) else ""
+
+
 @contextmanager
-def connected(settings: Mapping[str, str] | None, *, legacy: bool = False) -> Iterator[Registry | None]:
+def connected(access: RegistryAccess | None, *, legacy: bool = False) -> Iterator[Registry | None]:
     """Yield a connection to the registry, or None if the job has none."""
-    with closing(Registry(settings, legacy=legacy)) if settings else nullcontext() as registry:
+    with nullcontext() if access is None else closing(Registry(access, legacy=legacy)) as registry:
         yield registry
 
 

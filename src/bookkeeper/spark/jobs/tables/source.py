@@ -6,9 +6,10 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from itertools import takewhile
 from typing import Any, NamedTuple
 
 from .... import Namespace, StreamSchema
@@ -22,6 +23,7 @@ from ....streams.topics.topic import is_topic_name
 from ....streams.topics.transactions.blockages import Blockage, find_blockages
 from ...planning import AT_ONCE
 from ...session import Connected
+from ...streaming.admission import UNLIMITED
 from ...streaming.changes import report_loss
 from ...streaming.lag import records_behind
 from ...streaming.offsets import Offset
@@ -62,6 +64,7 @@ def read_options(plan: TablePlan, *, headers: bool = False) -> StreamOptions:
 class Batch:
     """The records between two offsets."""
 
+    start: Offset
     end: Offset
     partitions: list[Partition]
     schemas: Mapping[str, StreamSchema | None]
@@ -71,6 +74,8 @@ class Batch:
     """The value of `Order.growths`."""
     shards: int
     """How many tasks compare its keys."""
+    planned_ms: int
+    """A time on the cluster's clock before it was planned."""
 
 
 def estimated_size(partitions: Sequence[Partition]) -> float:
@@ -103,7 +108,7 @@ class Source:
         aligned: bool = False,
         parallelism: Callable[[], int] = lambda: 1,
     ) -> None:
-        self._parallelism = parallelism
+        self._connected, self._parallelism = connected, parallelism
         self._aligned, self._topics = aligned, Topics(connected.client)
         self._run, self._namespace = connected.run, connected.client
         self._options = replace(options, source_id=subscriber)
@@ -135,8 +140,39 @@ class Source:
     def blockages(self, reached: Offset) -> list[Blockage]:
         return self._run(find_blockages(self._namespace, reached.positions))
 
-    def compacted_unread(self, reached: Offset, *, only_deletions: bool) -> list[str]:
-        return self._run(self._planner.compacted_unread(reached, only_deletions=only_deletions))
+    def compacted_unread(self, reached: Offset, started_ms: int | None, *, only_deletions: bool) -> list[str]:
+        """Return the streams in which compaction may have removed records after an offset, since a table was started.
+
+        A deletion that was compacted before then has already removed its key's records, so the table never had those.
+        """
+        streams = self._run(self._planner.compacted_unread(reached, only_deletions=only_deletions))
+        if not streams or started_ms is None:
+            return streams
+        later = {name: max(reached.positions[name], self._run(self._cleaned_end(name, started_ms))) for name in streams}
+        rest = replace(reached, positions=later)
+        return self._run(self._planner.compacted_unread(rest, only_deletions=only_deletions))
+
+    async def _cleaned_end(self, name: str, time_ms: int) -> DLSN:
+        segments = await (await Stream.load(self._namespace.context, name)).history.segments()
+        cleaned = takewhile(lambda each: each.cleaned is not None and each.cleaned.time_ms < time_ms, segments)
+        return max((each.end for each in cleaned), default=DLSN(1, 0, 0))
+
+    def report_compaction(self, stream: str) -> None:
+        """Raise `StreamLossError`, unless the user has allowed losses."""
+        why = (
+            "the job's subscriber was missing or ahead of the table, as it is with the role read, so compaction may "
+            "have removed unread records or deletions; a new table avoids stale rows"
+        )
+        report_loss(self._options, stream, why)
+
+    def batches_after(self, start: Offset) -> Iterator[Batch]:
+        """Yield large batches up to the present end, without moving the subscriber."""
+        options = replace(self._options, limits=UNLIMITED)
+        end = Source(self._connected, options).end(acknowledged=False)
+        source = Source(self._connected, options, end=end, parallelism=self._parallelism)
+        while (batch := source.next_batch(start)) is not None:
+            yield batch
+            start = batch.end
 
     def initial_offset(self) -> Offset:
         return self._run(self._planner.initial_offset())
@@ -144,6 +180,7 @@ class Source:
     def next_batch(self, start: Offset) -> Batch | None:
         """Plan the batch after an offset, or return None if there are no new records. Raises `StreamLossError`."""
         now, explicit = time.time(), self._options.limits.bytes
+        planned_ms = self._run(self._namespace.context.ledgers.clock.bounds()).earliest
         end, last, behind = self._planned(start, explicit or BATCH_BYTES, now)
         if end == start:
             return None
@@ -162,7 +199,8 @@ class Source:
         schemas = {name: self._run(self._namespace.schema(name)) for name in end.positions}
         size = min(estimated_size(partitions), len(partitions) * self._options.reads.target_partition_bytes)
         shards = min(self._parallelism(), int(size // SHARD_BYTES)) if size >= 2 * SHARD_BYTES else 1
-        return Batch(end, partitions, schemas, None if behind else last.time, self._run(self._growths()), shards)
+        complete_as_of = None if behind else last.time
+        return Batch(start, end, partitions, schemas, complete_as_of, self._run(self._growths()), shards, planned_ms)
 
     def _planned(self, start: Offset, limit: int, now: float) -> tuple[Offset, End, dict[str, DLSN]]:
         """Return where a batch of this size ends, where the source does, and the partitions that are left behind."""

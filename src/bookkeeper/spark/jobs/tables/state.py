@@ -8,8 +8,10 @@ from typing import Any
 
 from ....record_format import RecordFormat, Style
 from ...errors import JobError
+from .key_kinds import KeyKind
 from .layout import TableFile
 from .ordering import Place
+from .source_tables import SourceTables
 
 
 @dataclass(frozen=True)
@@ -42,6 +44,7 @@ class State:
     """The elements that are `string` only until they get their first value."""
     key_columns: Sequence[str] | None = None
     truncation: Place | None = None
+    """The last truncation, as release 0.7.0 knows it. It counts only while `sources` is None."""
     pending: Sequence[TableFile] = ()
     """The rows of key changes whose other half has not arrived."""
     spare_files: int = 0
@@ -55,11 +58,24 @@ class State:
     checked_fields: Sequence[str] | None = None
     """The omitted fields that had a value other than the key."""
     key_kinds: Sequence[str] | None = None
-    """The kinds of all keys that were stored. Release 0.6.0 drops this field and the next two when it commits."""
+    """The kinds of keys that release 0.7.0 has stored. Release 0.6.0 drops this field and the next two."""
     key_names: Sequence[str] | None = None
     """Every name that a primary key of one column has had."""
     duplicate_keys: int | None = None
     """How many primary keys had several rows at the last audit."""
+    key_encodings: Sequence[KeyKind] | None = None
+    """The kinds of all keys that were stored. Release 0.7.0 drops this field and the later ones when it commits."""
+    compares_fields: bool | None = None
+    """Whether the table has changed to `Comparison.FIELDS`."""
+    missed_keys: bool | None = None
+    """Whether an earlier release has stored kinds of keys that it could not compare."""
+    sources: SourceTables | None = None
+    seen_fields: Sequence[str] | None = None
+    """The omitted fields that a record has had, or with a pattern, a record of another topic."""
+    started_ms: int | None = None
+    """A time on the cluster's clock before the first record was read."""
+    lost_commit: int | None = None
+    """The number of an owner's commit that has no effect, until the owner has accepted that."""
 
     def text(self) -> str:
         """Encode the state with the lowest version that is safe."""
@@ -84,5 +100,12 @@ _ADDED = (
     "key_kinds",
     "key_names",
     "duplicate_keys",
+    "key_encodings",
+    "compares_fields",
+    "missed_keys",
+    "sources",
+    "seen_fields",
+    "started_ms",
+    "lost_commit",
 )
 STATE = RecordFormat(State, "state of the table", Style.COMPACT, JobError, optional=_ADDED, latest=3)

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from typing import Any
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 from pyarrow import fs
 
 from ...files import locate, make_directory, make_durable, open_files
 from . import azure
+
+if TYPE_CHECKING:
+    from .s3 import S3Folder
 
 
 class Storage:
@@ -26,6 +30,15 @@ class Storage:
     def __reduce__(self) -> tuple[Any, ...]:
         return Storage, (self.location, self.properties)
 
+    @cached_property
+    def s3(self) -> S3Folder | None:
+        """The folder, if it is on S3 and has no `properties`."""
+        if self.properties is not None or not (place := locate(self.location)).is_s3:
+            return None
+        from .s3 import S3Folder  # only Delta's extra has the AWS SDK
+
+        return S3Folder(place)
+
     def _connect(self, location: str) -> tuple[fs.FileSystem, str]:
         if self.properties is None:
             place = locate(location)
@@ -38,7 +51,10 @@ class Storage:
 
     def locate(self, path: str) -> tuple[fs.FileSystem, str]:
         if is_absolute(path):
-            return self._connect(path)
+            other = Storage(path, self.properties).s3
+            return self._connect(path) if other is None else other.open_files()
+        if self.s3 is not None:
+            self._opened = self.s3.open_files()
         files, root = self._opened = self._opened or self._connect(self.location)
         return files, f"{root}/{path}"
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import time
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
@@ -29,10 +29,12 @@ from .columns import (
     STRING,
     walk,
 )
+from .doubts import LOST_COMMIT, Accepted, Doubt, DoubtError, cases_for, doubt_error
 from .exchange import RowNumbers
 from .formats import Commit, DataFile, FileLayout, TableFormat
 from .index_format import KeyRange
 from .indexes import Indexes
+from .key_kinds import Comparison
 from .layout import FEED, INDEXES, STAGING, STATES, TableFile, packed, small_file_groups, total_size, version_of
 from .naming import ICEBERG_RESERVED, PORTABLE, Naming
 from .ownership import Ownership, check_unused_folder, has_committed_files
@@ -45,9 +47,10 @@ from .tasks import Input, RunTasks, Writing
 _RECORD_TYPES = RECORD_COLUMNS | OPTIONAL_TYPES
 _UNSET = {"updates": None, "portable_names": False, "headers": False}
 
-_KEPT_BY_ROLLBACK = ("omit", "erase_after", "default_erase_after")
+_KEPT_BY_ROLLBACK = ("omit", "erase_after", "default_erase_after", "accept")
+_RESTORED_WITH_ROWS = ("offset", "tombstones", "truncation", "sources", "pending")
 ERASE_SECONDS = 7 * 86_400.0
-"""The default of `erase_after` for a new table with merge-on-read."""
+"""The default of `erase_after` in the mode `latest`."""
 MARKED_BYTES = 8 * layout.FILE_BYTES
 """The size of the files in which one task marks rows."""
 SHORT_HISTORY = 900.0
@@ -82,11 +85,51 @@ class Table:
         self._initial = struct_of([*self._naming({}, [], portable=plan.portable_names).of_type(values).fields, *own])
         self.ownership, self._configured = Ownership(format), False
         self.state, self.values = State(job), values
+        self._cases = cases_for(plan.source, plan.accept)
         self.key_ranges: dict[str, KeyRange] = {}
         """The keys that each file can have, as far as tasks have reported them."""
 
     def notify(self, message: str) -> None:
         self.format.binding.notify(message)
+
+    def accepted(self, state: State | None = None) -> Accepted:
+        return Accepted(self._cases, (state or self.state).options.get("accept", ()))
+
+    def with_accepted(self, state: State, kind: str, subject: str = "") -> State:
+        """Return a state that remembers an accepted case."""
+        cases = self.accepted(state).with_case(kind, subject).remembered
+        return replace(state, options={**state.options, "accept": cases})
+
+    def despite(self, doubts: Sequence[Doubt], state: State) -> State:
+        """Return a state that remembers the doubts. Raises `DoubtError` unless the user has accepted them all."""
+        if refused := [each for each in doubts if not self.accepted().has(each.kind, each.subject)]:
+            raise self.stop_for(refused)
+        for each in doubts:
+            state = self.with_accepted(state, each.kind, each.subject)
+        return state
+
+    def stop_for(self, doubts: Sequence[Doubt]) -> DoubtError:
+        return doubt_error(self.format.name, doubts, f"{self._plan.source}/" if self._plan.shared else "")
+
+    def peek(self) -> State | None:
+        """Return the state of a table that may not exist, without any change."""
+        if not self.format.exists():
+            return None
+        self.format.load(self._initial)
+        self._read_checkpoint()
+        return self.state
+
+    @property
+    def is_new(self) -> bool:
+        """Whether no batch has ever been committed."""
+        return self._unused and not self.state.replaying
+
+    def inherit(self, omitted: Collection[str], erase_after: float | None) -> None:
+        """Add to the options of this run, before they are applied."""
+        plan = self._plan
+        names = (parse_fields(plan.omit) | set(omitted)) - parse_fields(plan.stop_omitting)
+        limit = erase_after if plan.erase_after is None else plan.erase_after
+        self._plan = replace(plan, omit=",".join(sorted(names)), erase_after=limit)
 
     def load(self) -> None:
         """Read the table and its state, creating them if necessary. Raises `OptionError` for another job's table."""
@@ -109,8 +152,23 @@ class Table:
             self.state = replace(self.state, v=2, legacy=not unused, inferred=() if unused else texts)
 
     def check_commits(self) -> None:
-        """Check that no earlier commit was overwritten. The loaded files would then not be the table's."""
-        self.format.check_commits(replays=self._job["mode"] in (APPEND, LATEST))
+        """Check that no earlier commit was overwritten. The loaded files would then not be the table's.
+
+        Raises `DoubtError` if the owner's commit was lost instead. The state keeps that, since the check looks only at
+        recent commits.
+        """
+        found = self.format.check_commits(replays=self._job["mode"] in (APPEND, LATEST))
+        if (number := self.state.lost_commit or found) is None:
+            return
+        if self.state.lost_commit is None and not self.accepted().has(LOST_COMMIT, str(number)):
+            self.rearrange(replace(self.state, lost_commit=number))
+        text = (
+            f"your statement in version {number} has overwritten a commit of the job, but a checkpoint has that "
+            "commit, so the statement has no effect; repeat it while the job is stopped, and then pass"
+        )
+        state = self.despite([Doubt(LOST_COMMIT, str(number), text)], replace(self.state, lost_commit=None))
+        if state != self.state:
+            self.rearrange(state)
 
     def check_folder(self) -> None:
         """Find out whether another table uses the folder. Raises `OptionError` if a new table would share it."""
@@ -137,13 +195,13 @@ class Table:
         if self.rolled_back:
             self.notify("it was rolled back, so the job reads the records after that version again")
             if found.columns_state is not None:
-                rows = {name: getattr(state, name) for name in ("offset", "tombstones", "truncation", "pending")}
+                rows = {name: getattr(state, name) for name in _RESTORED_WITH_ROWS}
                 state = replace(STATE.decode(found.columns_state.encode(), table.name), **rows)
             if found.last_state is not None:
                 last = STATE.decode(found.last_state.encode(), table.name).options
                 kept = {name: last[name] for name in _KEPT_BY_ROLLBACK if name in last}
                 state = replace(state, options={**state.options, **kept})
-            state = replace(state, dead_letters=(), spare_files=0, replaying=True, audited=None, key_kinds=None)
+            state = replace(state, dead_letters=(), spare_files=0, replaying=True, audited=None, key_encodings=None)
         self.state = state
 
     def read_state(self, version: int) -> State:
@@ -184,8 +242,14 @@ class Table:
         return RowReader(self.format.storage, self.format.schema, self.names, self.naming)
 
     @property
+    def comparison(self) -> Comparison:
+        if self._plan.debezium:
+            return Comparison.PRIMARY
+        return Comparison.FIELDS if self.state.compares_fields else Comparison.EXACT
+
+    @property
     def indexes(self) -> Indexes:
-        return Indexes(self.reader, self._plan.debezium, self._plan.registry, self.ownership.indexes)
+        return Indexes(self.reader, self.comparison, self._plan.schemas, self.ownership.indexes)
 
     def indexed_files(self) -> list[DataFile | TableFile]:
         return [*self.format.files(), *self.state.tombstones]
@@ -235,7 +299,7 @@ class Table:
         if changed.get("updates") == MERGE_ON_READ and self._job["mode"] == LATEST:
             self.format.allow_marks()
         if changed or self.rolled_back:
-            self._commit_options(changed)
+            self.commit_options(changed)
         self._configured = True
 
     def _changed_row_options(self) -> dict[str, Any]:
@@ -251,7 +315,7 @@ class Table:
                 )
         if plan.erase_after is not None:
             wanted["erase_after"] = None if plan.erase_after == math.inf else plan.erase_after
-        if self._unused and plan.updates == MERGE_ON_READ:
+        if MERGE_ON_READ in (plan.updates, options.get("updates")):
             wanted["default_erase_after"] = ERASE_SECONDS
         if plan.change_columns:
             wanted["change_columns"] = True
@@ -259,15 +323,22 @@ class Table:
 
     def omitted(self) -> list[str]:
         """Return the fields to omit. A shorter list lets none in, unless it corrects a first run that has failed."""
-        corrects = self._plan.omit and self._unused and not self.state.replaying
+        corrects = self._plan.omit and self.is_new
         known = () if corrects else self.state.options.get("omit", ())
         return sorted(parse_fields(self._plan.omit).union(known) - parse_fields(self._plan.stop_omitting))
 
     @property
     def erase_after(self) -> float | None:
         """The seconds within which a deleted row must leave the files."""
-        seconds: float | None = self.state.options.get("erase_after", self.state.options.get("default_erase_after"))
+        default = ERASE_SECONDS if self._job["mode"] == LATEST else None
+        seconds: float | None = self.state.options.get("erase_after", default)
         return seconds
+
+    @property
+    def reports_delays(self) -> bool:
+        """Whether the owner has chosen a limit, or merge-on-read. Otherwise the history alone keeps deleted rows."""
+        options = self.state.options
+        return options.get("erase_after", options.get("default_erase_after")) is not None
 
     def _apply_history(self) -> dict[str, Any]:
         """Store a changed history, or the default of a new table. Returns the options to remember.
@@ -288,7 +359,7 @@ class Table:
             self.load()
         return changed
 
-    def _commit_options(self, changed: Mapping[str, Any]) -> None:
+    def commit_options(self, changed: Mapping[str, Any]) -> None:
         row, state = self.with_values(self.values), replace(self.state, options={**self.state.options, **changed})
         renaming, renamed = None, {}
         if changed.get("portable_names"):
@@ -303,10 +374,12 @@ class Table:
                 )
             state = with_present_names(state, renaming, row)
         for option in filter(changed.get, OPTIONAL_COLUMNS):
-            added, flag = OPTIONAL_COLUMNS[option], option.replace("_", "-")
+            added = OPTIONAL_COLUMNS[option]
             for name, kind in row.fields:  # a crash can leave the column without the option
                 if name.lower() in added and (added.get(name) != kind or name in state.inferred):
-                    raise OptionError(f"the table {self.format.name} has a field {name}; use a new table for --{flag}")
+                    raise OptionError(
+                        f"the table {self.format.name} has a field {name}, whose name the job needs; use a new table"
+                    )
             row = struct_of((dict(row.fields) | added).items())
         self.reshape(self.format.prepare(row, None, renamed), state, renaming)
 

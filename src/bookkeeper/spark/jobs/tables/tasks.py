@@ -23,19 +23,32 @@ from ...errors import JobError
 from ...streaming.partitions import Partition
 from ...streaming.stream_options import StreamOptions
 from ...streaming.tasks import read_streams
-from .columns import CHANGE_TYPE, DELETED, HEADERS, HEADERS_TYPE, KEY, RECORD_COLUMNS, Columns, conformed, schema_of
+from .columns import (
+    CHANGE_TYPE,
+    DELETED,
+    HEADERS,
+    HEADERS_TYPE,
+    KEY,
+    RECORD_COLUMNS,
+    SOURCE_TABLE,
+    Columns,
+    conformed,
+    schema_of,
+)
 from .decoding import CHANGE, DEAD_LETTER, EVENT, REKEYED, UNAVAILABLE, VALUE, Decoding, RecordDecoder
 from .exchange import Exchange, RowNumbers, by_shard, shards_of
 from .formats import DataFile, FileLayout
 from .index_format import KeyRange, hashes_of, ranges_of
 from .indexes import INDEXED_RECORD, RECORD, Indexes
+from .key_kinds import Comparison, KeyKind
 from .keys import IDENTITY, Keys
 from .layout import DATA, TableFile, new_name, staged_path
 from .long_values import LongValues
 from .naming import Naming
 from .ordering import Place
-from .registry import connected
+from .registry import RegistryAccess, connected
 from .rows import RowReader, read_staged, with_members, within, write_staged
+from .sightings import Sightings
 from .statistics import columns_with_nans, count_nans, footer_columns, statistics_of
 from .storage import Storage
 
@@ -48,7 +61,9 @@ _PARQUET = {"store_decimal_as_integer": True, "store_schema": False, "data_page_
 """Iceberg's vectorized reader for Spark rejects the booleans in pages of version 2, which PyArrow 27 prefers."""
 
 ROW = "row"
-CHANGES = pa.unify_schemas([RECORD, CHANGE, pa.schema({IDENTITY: pa.binary(), ROW: pa.int64()})])
+CHANGES = pa.unify_schemas(
+    [RECORD, CHANGE, pa.schema({IDENTITY: pa.binary(), SOURCE_TABLE: pa.string(), ROW: pa.int64()})]
+)
 """What decides whether a staged row is the last of its key, and the row's number."""
 
 ROW_GROUP_BYTES, ROW_GROUP_ROWS = 64 << 20, 1 << 20
@@ -73,7 +88,7 @@ class StagedKeys(NamedTuple):
     hashes: Exchange
     changes: Exchange
     ranges: list[KeyRange]
-    kinds: set[str]
+    kinds: set[KeyKind]
     columns: dict[tuple[str, ...], set[str]]
     """The fields of each primary key. For a single one, also the columns in which its first row has values."""
     omits: bool
@@ -90,11 +105,12 @@ class Staged(NamedTuple):
     records: int
     dead_letters: int
     dead_letter_files: list[TableFile]
-    truncations: list[Place]
+    sightings: Sightings
     keys: StagedKeys | None
     notices: set[str]
     long_values: LongValues
     equals_key: set[tuple[str, bool]]
+    seen: set[str]
 
 
 @dataclass(frozen=True)
@@ -105,12 +121,13 @@ class Staging:
     version: int
     reads: StreamOptions
     decoding: Decoding
-    registry: Mapping[str, str] | None
+    registry: RegistryAccess | None
+    comparison: Comparison
     shards: int
 
     def __call__(self, unit: Partition) -> Staged:
         with connected(self.registry, legacy=self.decoding.legacy) as registry:
-            decoder, keys = RecordDecoder(self.decoding, registry), Keys(registry, primary_key=self.decoding.debezium)
+            decoder, keys = RecordDecoder(self.decoding, registry), Keys(registry, self.comparison)
             for records in read_streams(self.reads, unit):
                 decoder.add(records)
             own = [*RECORD_COLUMNS.items(), *[(HEADERS, HEADERS_TYPE)] * ("headers" in self.reads.columns)]
@@ -125,19 +142,28 @@ class Staging:
         path, schema = staged_path(self.version, "letters"), schema_of(struct_of([*DEAD_LETTER.fields, *own]))
         letters = write_staged(self.storage, path, decoder.dead_letters, schema, durable=True)
         dead = sum(map(len, decoder.dead_letters))
-        count = sum(map(len, rows)) + dead + len(decoder.truncations)
+        count = sum(map(len, rows)) + dead + len(decoder.sightings.truncations)
         return Staged(
             decoder.columns,
             files,
             count,
             dead,
             letters,
-            decoder.truncations,
+            decoder.sightings,
             self._exchanged(rows, keys) if self.decoding.latest and files else None,
             decoder.notices,
             decoder.long_values,
             decoder.equals_key,
+            decoder.seen,
         )
+
+    def refreshes(self, unit: Partition) -> list[tuple[str, Place]]:
+        """Stage nothing, and return where an input partition has a snapshot or a truncation of each source table."""
+        with connected(self.registry, legacy=self.decoding.legacy) as registry:
+            decoder = RecordDecoder(self.decoding, registry)
+            for records in read_streams(self.reads, unit):
+                decoder.skim(records)
+        return [*decoder.sightings.snapshots, *decoder.sightings.truncations]
 
     def _exchanged(self, rows: Sequence[pa.RecordBatch], keys: Keys) -> StagedKeys:
         changes = pa.Table.from_batches([conformed(each, CHANGES) for each in rows]).combine_chunks()

@@ -17,7 +17,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, partial
-from itertools import chain, groupby
+from itertools import chain, groupby, repeat
 from operator import itemgetter
 from typing import Any, NamedTuple
 
@@ -34,6 +34,7 @@ from .columns import (
     OFFSET,
     OPTIONAL_TYPES,
     PARTITION,
+    SOURCE_TABLE,
     TXID,
     children_of,
     column_type,
@@ -46,9 +47,9 @@ from .formats import DataFile
 from .histories import LINKED_ORIGINS, Histories, Kind, Origins, Version
 from .index_format import Blocks, IndexReader, KeyRange, KeyRanges, hashes_of
 from .indexes import INDEXED_NOTE, NOTE, ORIGINS, SEEN, Indexes
-from .keys import IDENTITY, Keys, as_released
+from .keys import IDENTITY, Keys
 from .layout import RECENT, ROWS, TableFile, new_name, staged_path
-from .ordering import POSITION, SOURCE, Order, Place, places
+from .ordering import POSITION, SOURCE, Order, Place, Truncations, places
 from .registry import connected
 from .rows import RowReader, read_staged, with_members, write_staged
 from .tasks import CHANGES, ROW, row_groups
@@ -60,7 +61,7 @@ OUTCOMES = (DROPPED, "delete", "update_preimage", "update_postimage", "insert")
 PATCH_ROWS = 1024
 LATE_SECONDS, MAX_LATE_ROWS = 600, 1000
 _PENDING = pa.unify_schemas([NOTE, CHANGE, pa.schema({IDENTITY: pa.binary()})])
-_VERSION = pa.schema([*_PENDING, (KIND, pa.int8()), (FILE, pa.int32()), (ROW, pa.int64())])
+_VERSION = pa.schema([*_PENDING, (SOURCE_TABLE, pa.string()), (KIND, pa.int8()), (FILE, pa.int32()), (ROW, pa.int64())])
 
 
 class Search(NamedTuple):
@@ -78,6 +79,10 @@ class Found(NamedTuple):
     """For each data file that may change: its truncated rows, and the numbers of its marked rows and of all rows."""
     key_ranges: dict[str, KeyRange]
     """The range of each searched file, by its path."""
+    unlabelled: int
+    """How many rows may or may not belong to a truncated table."""
+    parents: set[str]
+    """The source tables with a stored row that precedes their entry in `Updating.partial_truncations`."""
 
 
 class Resolved(NamedTuple):
@@ -95,6 +100,10 @@ class Resolved(NamedTuple):
     """How many omitted values of each column were not found."""
     linked: list[Piece | bytes]
     """The versions that are left to the last task."""
+    nulled: list[tuple[str, str, Place]]
+    """The column, the source table and the last place of the doubtful nulls for which a row has kept its value."""
+    parents: set[str]
+    """The same as `Found.parents`, for new rows."""
 
 
 def slot_of(file: int, outcome: str) -> int:
@@ -111,9 +120,15 @@ class Updating:
     """The table's columns after the batch."""
     files: Sequence[tuple[Kind, DataFile | TableFile]]
     order: Order
-    truncation: Place | None
-    truncates: bool
-    """Whether the truncation is new, and so applies to stored rows."""
+    truncations: Truncations
+    new_truncations: Truncations
+    """Those of this batch, which also apply to stored rows."""
+    partial_truncations: Truncations
+    """Those that may have removed only some of a table's rows."""
+    unlabelled: str | None
+    """The value of `SourceTables.unlabelled`."""
+    doubtful: frozenset[str]
+    """The columns in which a null may be real, or may stand for an unchanged value."""
     key_ranges: KeyRanges
     indexes: Indexes
     horizon: int
@@ -126,6 +141,10 @@ class Updating:
     omits: bool
     links: bool
 
+    @property
+    def truncates(self) -> bool:
+        return bool(self.new_truncations.places)
+
     def _of(self, *kinds: Kind) -> Iterator[tuple[int, Any]]:
         return ((number, file) for number, (kind, file) in enumerate(self.files) if kind in kinds)
 
@@ -136,16 +155,21 @@ class Updating:
     def find(self, unit: Search) -> Found:
         """Find the keys of some shards in these data files and notes."""
         storage, indexes, found, deleted, ranges = self.reader.storage, self.indexes, list[pa.RecordBatch](), {}, {}
+        unlabelled = 0
+        parents: set[str] = set()
         hashes = cache(partial(self._hashes, unit.shards))
         with connected(indexes.registry) as registry:
-            keys = Keys(registry, primary_key=indexes.primary_key)
+            keys = Keys(registry, indexes.comparison)
             for number in unit.files:
                 file, gone = self.files[number][1], BitMap64()
                 count, ranges[file.path], blocks = indexes.read(file, partial(self._search, hashes))
                 hits = list(blocks)
                 if isinstance(file, DataFile) and (hits or self.truncates):
                     marked = file.deleted(storage)
-                    gone = marked | self._truncated_rows(file)
+                    truncated, unknown, own_parents = self._truncated_rows(file, marked)
+                    parents |= own_parents
+                    gone = marked | truncated
+                    unlabelled += unknown
                     deleted[number] = RowNumbers.of(gone - marked), len(marked), count
                 excluded = np.asarray(gone.to_array(), np.int64)
                 for numbers, rows in hits:
@@ -157,7 +181,7 @@ class Updating:
                     found.append(self._versions(number, rows, numbers))
         versions = pa.Table.from_batches(found, _VERSION)
         slots = by_shard(versions, _identity_hashes(found if self.shards > 1 else ()), self.shards)
-        return Found(Exchange.write(storage, self.version, slots, self.shards), deleted, ranges)
+        return Found(Exchange.write(storage, self.version, slots, self.shards), deleted, ranges, unlabelled, parents)
 
     def _hashes(self, shards: range) -> np.ndarray:
         new = read_pieces(self.reader.storage, pieces(self.hashes, shards.start, shards.stop))
@@ -166,10 +190,10 @@ class Updating:
         return np.sort(np.concatenate([wanted, *(np.frombuffer(each, np.uint64) for each in new)]))
 
     def _pending(self) -> Iterator[pa.RecordBatch]:
-        """Yield the pending rows. Their stored identities are those of an earlier release."""
+        """Yield the pending rows. Their stored identities may be of another comparison."""
         files = list(self._of(Kind.PENDING))
         with connected(self.indexes.registry if files else None) as registry:
-            keys = Keys(registry, primary_key=self.indexes.primary_key)
+            keys = Keys(registry, self.indexes.comparison)
             for number, file in files:
                 for start, rows, _ in with_members(read_staged(self.reader.storage, file, _PENDING.names), BitMap64()):
                     rows = rows.drop_columns(IDENTITY).append_column(IDENTITY, keys.identities(rows[KEY]))
@@ -179,20 +203,39 @@ class Updating:
         blocks = index.search(hashes()) if self.key_ranges.overlaps(index.key_range) else iter(())
         return index.rows, index.key_range, blocks
 
-    def _truncated_rows(self, file: DataFile) -> BitMap64:
-        rows = BitMap64()
-        for start, batch, _ in with_members(_combined(self.indexes.scan(file)) if self.truncates else (), BitMap64()):
-            rows.update((np.flatnonzero(self._truncated(batch)) + start).tolist())
-        return rows
+    def _truncated_rows(self, file: DataFile, marked: BitMap64) -> tuple[BitMap64, int, set[str]]:
+        """Return the rows that a new truncation removes, and the file's part of `Found.unlabelled` and `parents`."""
+        truncated = BitMap64()
+        unknown = 0
+        parents: set[str] = set()
+        if not self.truncates:
+            return truncated, unknown, parents
+        stored = (place for rows in _combined(self.indexes.scan(file)) for place in self._stored_places(rows))
+        for number, (place, label) in enumerate(zip(stored, self._labels(file), strict=False)):
+            if number in marked:
+                continue
+            table = self.unlabelled if label is None else label
+            if table is None:
+                unknown += 1
+            elif self.new_truncations.removes(table, place):
+                truncated.add(number)
+            elif self.partial_truncations.removes(table, place):
+                parents.add(table)
+        return truncated, unknown, parents
 
-    def _truncated(self, rows: pa.RecordBatch) -> np.ndarray:
-        assert self.truncation is not None
+    def _labels(self, file: DataFile) -> Iterator[str | None]:
+        if SOURCE_TABLE not in self.reader.names:
+            return repeat(None)
+        batches = self.reader.record_columns(file, [KEY, SOURCE_TABLE])  # an older file has only the first
+        return chain.from_iterable(each[SOURCE_TABLE].to_pylist() for each in batches)
+
+    def _stored_places(self, rows: pa.RecordBatch) -> Iterator[Place]:
+        """Yield the places of stored rows, with the source positions that the notes have."""
         noted: dict[tuple[int, ...], Place] = {}
         for _, file in self._of(Kind.NOTE):
             for notes in _combined(self.indexes.scan(file)):
                 noted |= {place[:3]: place for place in places(notes.filter(pc.is_in(notes[KEY], rows[KEY])))}
-        every = (noted.get(place[:3], place) for place in places(conformed(rows, NOTE)))
-        return np.fromiter((self.order.is_truncated(place, self.truncation) for place in every), bool, len(rows))
+        return (noted.get(place[:3], place) for place in places(conformed(rows, NOTE)))
 
     def resolve(self, found: Sequence[Exchange], shard: int) -> Resolved:
         """Keep the last version of each of a shard's keys."""
@@ -219,7 +262,7 @@ class Updating:
         return self._resolved(versions.combine_chunks(), [])
 
     def _resolved(self, versions: pa.Table, linked: list[Piece | bytes]) -> Resolved:
-        kept, groups = _last_of_simple_keys(versions, every=self.truncation is not None)
+        kept, groups = _last_of_simple_keys(versions, every=bool(self.truncations.places))
         deleted = versions[DELETED].fill_null(False).to_numpy()
         noted = versions.filter(kept & (deleted | versions[POSITION].is_valid().to_numpy())).drop_columns(SEEN)
         noted = noted.append_column(SEEN, pa.array(np.full(len(noted), self.version)))
@@ -235,7 +278,8 @@ class Updating:
         pending = replay.write(replay.pending, f"{RECENT}/{new_name(self.version)}.{ROWS}", durable=True)
         return Resolved(
             *self._exchanged(outcomes), [(file, feed) for file in patched],
-            write_notes(self.indexes, self.version, notes), pending, replay.missing, linked,
+            write_notes(self.indexes, self.version, notes), pending, replay.missing, linked, replay.nulled,
+            replay.parents,
         )  # fmt: skip
 
     def _exchanged(self, outcomes: Mapping[str, Mapping[int, BitMap64]]) -> tuple[Exchange, np.ndarray]:
@@ -344,7 +388,7 @@ class _Replay:
         self.noted: list[Outcome] = []
         self.pending: list[Outcome] = []
         self.missing: Counter[str] = Counter()
-        histories = Histories(batch.order, batch.truncation)
+        histories = Histories(batch.order, batch.truncations, batch.partial_truncations)
         keys = groupby(zip(groups[1].tolist(), self._read(groups[0]), strict=True), itemgetter(0))
         replayed = [histories.replay([each for _, each in own]) for _, own in keys]
         results = [(last, histories.linked(origins)) for last, origins in replayed if last is not None]
@@ -352,6 +396,30 @@ class _Replay:
             self._add(last, origins)
         self._keep_unchanged()
         self._set_aside(histories, results)
+        self.nulled = self._kept_despite_nulls()
+        live = (last for last, _ in results if not last.deleted)
+        self.parents = {
+            row.table for row in live if row.table and batch.partial_truncations.removes(row.table, row.place)
+        }
+
+    def _kept_despite_nulls(self) -> list[tuple[str, str, Place]]:
+        """Find the doubtful nulls that follow a value. One that follows a null is right, whatever it stands for."""
+        batch = self._batch
+        carried = [
+            (row, name, origin.holder)
+            for row, origins in self.patched
+            for name, origin in origins.carried.items()
+            if name in batch.doubtful and origin.holder not in (None, row)
+        ]
+        held = self._fetch({holder for *_, holder in carried}, batch.schema)
+        last: dict[tuple[str, str], Place] = {}
+        for row, name, holder in carried:
+            columns, index = held[holder]
+            if columns[name][index].is_valid:
+                assert holder is not None
+                table = row.table or holder.table or ""  # one of them is new, unless the rows were pending
+                last[name, table] = batch.order.later(last.get((name, table)), row.place)
+        return [(name, table, place) for (name, table), place in last.items()]
 
     def _keep_unchanged(self) -> None:
         """Leave each stored row that already has the values of its patch, so that no change is reported for it."""
@@ -393,7 +461,8 @@ class _Replay:
         for start in range(0, len(numbers), 1 << 16):
             rows = self._versions.take(some := numbers[start : start + (1 << 16)])
             deleted = rows[DELETED].fill_null(pc.equal(rows[KIND], int(Kind.NOTE)))
-            others = deleted, rows[REKEYED], rows[UNAVAILABLE], rows[ORIGINS], rows[SEEN].fill_null(self._batch.version)
+            seen = rows[SEEN].fill_null(self._batch.version)
+            others = deleted, rows[REKEYED], rows[UNAVAILABLE], rows[ORIGINS], seen, rows[SOURCE_TABLE]
             yield from map(
                 Version, some.tolist(), rows[KIND].to_pylist(), places(rows), *(each.to_pylist() for each in others)
             )
@@ -439,8 +508,6 @@ class _Replay:
             for start in range(0, len(outcomes), PATCH_ROWS):
                 some = outcomes[start : start + PATCH_ROWS]
                 (rows,) = self.described(some, renewed=False).combine_chunks().to_batches()
-                if durable:
-                    rows = rows.drop_columns(IDENTITY).append_column(IDENTITY, as_released(rows[KEY], rows[IDENTITY]))
                 children = [column(some, field) for field in values]
                 rows = rows.append_column(VALUE, pa.Array.from_buffers(values, len(some), [None], children=children))
                 for name in OPTIONAL_TYPES.keys() & reader.names.keys():
