@@ -162,7 +162,7 @@ def test_a_new_column_needs_a_snapshot_of_an_idle_partition_too(delta):
     delta.send(change("old", "c", 1, id=1), change("new", "c", 2, id=2))
     delta.run(**OPTIONS)
     delta.send(change("new", "r", 3, id=2, origin="Assam"))
-    with pytest.raises(JobError, match="request a snapshot of shop.shop.public.old and run"):
+    with pytest.raises(JobError, match=r"request a snapshot of shop.shop.public.old and run"):
         delta.run(**OPTIONS)
     delta.send(change("old", "r", 4, id=1, origin="Assam"))
     delta.run(**OPTIONS)
