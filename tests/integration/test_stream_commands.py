@@ -206,3 +206,13 @@ async def test_policies_lag_and_truncated_starts(shell: Shell) -> None:
     code, _, err = await shell.run("read", "a", "--subscriber", "s")
     assert (code, "--skip-truncated" in err) == (1, True)
     assert await shell.good("read", "a", "--subscriber", "s", "--skip-truncated") == "2\n"
+
+
+async def test_a_topics_copies_are_shown_and_its_name_verifies_its_partitions(shell: Shell) -> None:
+    words = "create", "t", "--partitions", "2", "--config", "min.insync.replicas=3"
+    code, _, err = await shell.run(*words, group=("topic",))
+    assert (code, "at least 3 copies, and wait for 3" in err) == (0, True)
+    assert json.loads(await shell.good("policy", "t/1", "--json"))["replication"]["ack_quorum"] == 3
+    for stream in ("t/0", "t/1"):
+        await shell.good("append", stream, text=b"x\n")
+    assert [each["stream"] for each in json.loads(await shell.good("verify", "t", "--json"))] == ["t/0", "t/1"]

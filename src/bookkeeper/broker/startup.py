@@ -10,6 +10,7 @@ from ..properties import Properties, read_text
 from ..runtime import Runtime
 from ..security.exposure import ALLOW_UNAUTHENTICATED
 from ..settings.security import BROKER_KEYS, refuse_ignored, repeated_security_settings
+from ..topics.acls import AUTHORIZER_ADVICE
 from ..types import is_loopback
 from .config import BrokerConfiguration, check_listeners
 from .metrics import http_server
@@ -40,7 +41,7 @@ def changed_defaults(config: BrokerConfiguration, settings: ServerConfiguration)
     if config.authorizer_class_name is None:
         yield (
             "the broker does not start if `bookkeeper acl list` shows any ACLs: then remove them, or set "
-            "authorizer.class.name=StandardAuthorizer"
+            f"{AUTHORIZER_ADVICE}"
         )
     host = config.metrics_address.rpartition(":")[0].strip("[]")
     has_tokens = settings.httpServerAdminTokenPath or settings.httpServerReadOnlyTokenPath

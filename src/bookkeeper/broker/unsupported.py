@@ -14,8 +14,11 @@ from ..errors import ConfigurationError
 from ..topics.config_table import MAX_LONG, SETTINGS
 from ..topics.replicas import DEFAULT_ACKS, DEFAULT_COPIES
 
-_NAMESPACE_RETENTION = "set the namespace's retention with `bookkeeper stream policy`"
-_NAMESPACE_QUORUMS = "set the namespace's quorums with `bookkeeper stream policy`"
+_NAMESPACE_RETENTION = (
+    "set retention.ms or retention.bytes on each topic. `bookkeeper stream policy --default` sets a limit for all "
+    "topics and streams of the namespace"
+)
+_NAMESPACE_QUORUMS = "set the namespace's quorums with `bookkeeper stream policy --default`"
 
 _DECIDE_ABOUT_DATA = (
     "delete.topic.enable",
@@ -88,4 +91,6 @@ def check_ignorable(key: str, value: object) -> None:
         )
     intended = difflib.get_close_matches(key, [*_DECIDE_ABOUT_DATA, *_UNSUPPORTED], 1, _SIMILARITY)
     if intended:
+        if intended[0] in _UNSUPPORTED:
+            check_ignorable(intended[0], text)  # correcting the name would not help
         raise ConfigurationError(f"there is no setting {key}; did you mean {intended[0]}?")

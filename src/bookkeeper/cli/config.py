@@ -132,6 +132,7 @@ def _print(report: Report, server: str) -> None:
         print_error(text)
     print_line("The settings are valid." if report.is_valid else f"The {server} would not start.")
     if server == "broker":
+        print_line("Only the broker was checked. To check a bookie, omit --properties.")
         return
     if report.java_obstacles:
         print_line("\n".join(["Going back to Java is NOT safe:", *(f"  - {text}" for text in report.java_obstacles)]))

@@ -19,7 +19,7 @@ from ..topics.group_admin import GroupInfo, parse_reset_target
 from ..topics.guards import warn_of_groups
 from ..topics.members import Node
 from ..topics.offsets import Progress
-from ..topics.replicas import MAX_REPLICAS
+from ..topics.replicas import MAX_REPLICAS, min_quorums
 from ..topics.topic import Topic, check_topic_name
 from ..topics.topic_admin import offline_partitions
 from ..topics.usage import Usage, topic_usage
@@ -79,9 +79,16 @@ def _configs_text(topic: Topic) -> str:
     return " ".join(map("=".join, _own_configs(topic).items()))
 
 
+def _copies_text(topic: Topic) -> str:
+    quorums = min_quorums(topic)
+    if quorums is None:
+        return ""
+    return f"new records have at least {quorums.write_quorum} copies, and wait for {quorums.ack_quorum}"
+
+
 def _report(topic: Topic, at: NamespaceOptions) -> None:
     size = f"topic {topic.name} in {at.namespace} has {counted(topic.partitions, 'partition')}"
-    print_notice("; ".join(filter(None, [size, _configs_text(topic)])))
+    print_notice("; ".join(filter(None, [size, _copies_text(topic), _configs_text(topic)])))
     _report_compaction(topic, at)
 
 
@@ -171,7 +178,7 @@ def topic_info(name: TopicName, at: NamespaceOptions, as_json: JsonOption = Fals
         return
     bound = "at most " if topic.compaction_enabled else ""
     title = f"{name} has {bound}{counted(info.records, 'record')} in {counted(topic.partitions, 'partition')}"
-    print_line("; ".join(filter(None, [title, _configs_text(topic), space_text(usage)])))
+    print_line("; ".join(filter(None, [title, _copies_text(topic), _configs_text(topic), space_text(usage)])))
     if info.missing:
         print_line(f"Deleted before they were offloaded: {counted(info.missing, 'record')}")
     print_table(None, list(rows[0]), [[_or_dash(value) for value in row.values()] for row in rows])
@@ -226,6 +233,8 @@ def alter(
         )
 
     _report(topic := at.run(work, doing=f"altering {name}"), at)
+    if offloaded_files is OffloadedFiles.DELETE:
+        print_notice("retention, truncation and the topic's deletion now delete its offloaded files")
     if any(configs.get(key) not in (None, "-1") for key in ("retention.ms", "retention.bytes")):
         at.run(lambda namespace, _: explain_space(_usage(namespace, topic)))
 

@@ -30,7 +30,7 @@ def refuse_segment(record: LedgerMetadata) -> None:
         raise UnsafeOperationError(
             f"ledger {record.ledger_id} was created for a stream or topic, which cannot be read past a deleted "
             "segment. To free space, truncate the stream or shorten its retention. To delete the ledger all the same, "
-            "pass ignore_stream=True (--ignore-stream)"
+            "pass ignore_stream=True (--ignore-stream, or over HTTP ignore_stream=true)"
         )
 
 

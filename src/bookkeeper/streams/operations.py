@@ -578,6 +578,9 @@ class Streams(HidesInternals, deprecated="offloads release_offloaded segment_sto
         a value; `StreamNotFoundError`; `StreamMetadataError` for an invalid policy; `StreamConflictError` on a
         concurrent change; `ConfigurationError` for a change that only a partition's topic may make.
         """
+        first: object = policy
+        if isinstance(first, str):
+            raise IncorrectParameterError("set_policy takes the policy first, and then the stream's name")
         update = await self._policy_update(name, ignore_topic=ignore_topic, encoded=encoded)
         await update.set(policy, replace=replace)
 

@@ -15,7 +15,18 @@ from typing import NamedTuple
 from ..errors import ConfigurationError, NotFoundError
 from ..streams.features import Feature
 from ..streams.operations import Streams
-from .acls import OPERATIONS, WILDCARD, Acl, AclFilter, Acls, InvalidAclError, Operation, PatternType, read_stored
+from .acls import (
+    AUTHORIZER_ADVICE,
+    OPERATIONS,
+    WILDCARD,
+    Acl,
+    AclFilter,
+    Acls,
+    InvalidAclError,
+    Operation,
+    PatternType,
+    read_stored,
+)
 from .credentials import (
     HASHES,
     MAX_ITERATIONS,
@@ -50,8 +61,8 @@ async def require_authorizers(namespace: Streams) -> None:
     """Raise `ConfigurationError` while a broker runs that would stop serving because of a new ACL."""
     if lacking := [node.address for node in (await read_brokers(namespace)).values() if not node.acls]:
         raise ConfigurationError(
-            f"the brokers at {', '.join(lacking)} have no authorizer, so they would not enforce the ACL: stop them, or "
-            "restart them with authorizer.class.name=StandardAuthorizer (docs/deployments/secure-broker.md)"
+            f"the brokers at {', '.join(lacking)} have no authorizer, so they would not enforce the ACL. Restart "
+            f"`localbookie` with --broker only after you have added it. Restart other brokers with {AUTHORIZER_ADVICE}"
         )
 
 

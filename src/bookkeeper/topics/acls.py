@@ -27,6 +27,11 @@ from .topic import DIRECTORY
 CLUSTER_NAME = "kafka-cluster"
 WILDCARD = "*"
 
+AUTHORIZER_ADVICE = (
+    "authorizer.class.name=StandardAuthorizer, which a node takes with the prefix `broker.`. Clients that no ACL "
+    "allows are then denied, so first list them in super.users (docs/deployments/secure-broker.md)"
+)
+
 MAX_BYTES = 700_000
 MAX_TEXT = 1000
 """The most characters in a resource name, principal or host."""

@@ -84,12 +84,15 @@ async def test_the_start_follows_an_expiry_that_changes_no_ledger(k, tmp_path):
 
 @pytest.mark.parametrize(("choice", "left"), [("keep", [1]), ("delete", [])])
 @simulated()
-async def test_deleting_an_offloaded_topic_needs_a_choice(k, tmp_path, choice, left):
+async def test_deleting_an_offloaded_topic_needs_a_choice(k, tmp_path, monkeypatch, choice, left):
     for name in ("t", "native"):
         await fill(k, 2, name)
         await offload(k.ns, f"{name}/0", tmp_path / name, [1])
     await k.create("plain")
+    logged = []
+    monkeypatch.setattr("bookkeeper.broker.apis.topics.log.info", lambda text, *values: logged.append(text % values))
     assert await delete_topics(k, "t", "plain") == ["POLICY_VIOLATION", "NONE"]
+    assert any("topic t is not deleted" in text and "keep or delete" in text for text in logged)
     with pytest.raises(UnsafeOperationError, match="keep or delete"):
         await k.ns.topics.delete("native")
     assert len(await k.values()) == len(await k.values("native")) == 4

@@ -253,6 +253,11 @@ def test_a_broker_refuses_a_setting_whose_absence_could_lose_or_keep_data(key, r
     assert BrokerConfiguration.from_mapping({key: ignored}) == BrokerConfiguration.from_mapping({})
 
 
+def test_a_misspelled_setting_gets_the_remedy_of_the_intended_one():
+    with pytest.raises(ConfigurationError, match=r"set retention\.ms or retention\.bytes on each topic"):
+        BrokerConfiguration.from_mapping({"log.retention.hour": "1"})
+
+
 def test_a_broker_ignores_kafkas_other_settings():
     keys = (
         "num.io.threads", "log.dirs", "log.segment.bytes", "log.roll.jitter.ms", "log.cleaner.threads",

@@ -37,6 +37,11 @@ async def read(ns, name, start=None):
 # --- policies ---
 
 
+async def test_set_policy_names_swapped_arguments(ns):
+    with pytest.raises(IncorrectParameterError, match="the policy first"):
+        await ns.set_policy("a", StreamPolicy())
+
+
 @pytest.mark.parametrize("name", ["a", None])
 async def test_set_policy_drops_a_stored_field_only_when_told_to(ns, name):
     await ns.create("a")

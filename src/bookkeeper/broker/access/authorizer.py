@@ -17,6 +17,7 @@ from ... import Namespace
 from ...errors import ConfigurationError, StreamMetadataError
 from ...streams.features import Feature
 from ...topics.acls import (
+    AUTHORIZER_ADVICE,
     CLUSTER_NAME,
     OPERATIONS,
     WILDCARD,
@@ -39,8 +40,8 @@ log = logging.getLogger(__name__)
 HOW_TO_ENABLE = "set authorizer.class.name, or on a node broker.authorizer.class.name"
 
 UNENFORCED = (
-    "the namespace has ACLs, and this broker would not enforce them: set authorizer.class.name=StandardAuthorizer, "
-    "which a node takes with the prefix `broker.`, or remove the ACLs with `bookkeeper acl remove`"
+    f"the namespace has ACLs, and this broker would not enforce them: remove them with `bookkeeper acl remove`, or "
+    f"set {AUTHORIZER_ADVICE}"
 )
 
 TOPIC, GROUP, CLUSTER = ResourceType.TOPIC, ResourceType.GROUP, ResourceType.CLUSTER

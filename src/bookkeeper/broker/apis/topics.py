@@ -19,6 +19,7 @@ from ...topics.catalog import MAX_PARTITIONS
 from ...topics.config_table import SETTINGS, Kind
 from ...topics.configs import checked_configs, config_warnings, default_configs, new_policy
 from ...topics.errors import InvalidTopicConfigError, TopicExistsError, TopicLimitError, TopicNotFoundError
+from ...topics.offloaded_files import OffloadedTopicError
 from ...topics.replicas import DEFAULT_COPIES, MAX_REPLICAS, min_insync
 from ...topics.requests import NewTopic
 from ...topics.topic import OFFSETS_TOPIC, Configs, Topic, check_topic_name, is_topic_name
@@ -345,6 +346,8 @@ class AdminApis:
                 return
             if error is None:
                 log.info("deleted topic %s", name)
+            elif isinstance(error, OffloadedTopicError):  # librdkafka's version of the response has no message
+                log.info("topic %s is not deleted: %s", name, error)
             outcomes[name] = error
 
         await self._within(timeout_ms, partial(self._catalog.delete_all, wanted, report))

@@ -33,7 +33,9 @@ from .common import NamespaceOptions, compaction_json, compaction_text, ledger_t
 
 def verify(
     at: NamespaceOptions,
-    names: Annotated[list[str] | None, typer.Argument(metavar="[STREAM]...", help="Default: all streams.")] = None,
+    names: Annotated[
+        list[str] | None, typer.Argument(metavar="[STREAM]...", help="Streams or topics. Default: all.")
+    ] = None,
     as_json: JsonOption = False,
 ) -> None:
     """Read streams, including their offloaded files, and compare them with their metadata. Changes nothing.
@@ -42,7 +44,9 @@ def verify(
     """
 
     async def work(namespace: Namespace, _: Runtime) -> dict[str, list[CheckedSegment]]:
-        wanted = names or [name async for name in namespace.list(recursive=True)]
+        wanted = (
+            await _streams_of(namespace, names) if names else [name async for name in namespace.list(recursive=True)]
+        )
         return {name: await _verify(namespace, name) for name in wanted}
 
     found = at.run(work)
@@ -67,6 +71,15 @@ def verify(
     print_notice(f"{counted(total, 'record')} read; {counted(wrong, 'finding') if wrong else 'nothing is wrong'}")
     if wrong:
         raise typer.Exit(EXIT_ERROR)
+
+
+async def _streams_of(namespace: Namespace, names: list[str]) -> list[str]:
+    """Replace each name that is only a topic's with the streams of its partitions."""
+    streams: list[str] = []
+    for name in names:
+        topic = None if await namespace.exists(name) else await namespace.topics.get(name)
+        streams += topic.streams if topic else [name]
+    return streams
 
 
 async def _verify(namespace: Namespace, name: str) -> list[CheckedSegment]:

@@ -11,7 +11,7 @@ from ... import Namespace
 from ...metadata.records.store import RoleRefused
 from ...metadata.walking import gather_bounded
 from ...streams.stream import Stream
-from ...topics.acls import Acls, read_stored
+from ...topics.acls import AUTHORIZER_ADVICE, Acls, read_stored
 from ...topics.catalog import CONCURRENT_STREAMS, Topics
 from ...topics.configs import compaction_policy
 from ...topics.groups import StoredGroup, TopicPartition, read_groups
@@ -214,7 +214,7 @@ async def _unenforced_acls(namespace: Namespace) -> list[Finding]:
     if not unprotected or not (acls or len(unprotected) < len(brokers)):
         return []
     what = f"{namespace.path} uses ACLs, but these brokers let every client do everything: {examples(unprotected)}"
-    advice = "restart them with authorizer.class.name=StandardAuthorizer, which a node takes with the prefix `broker.`"
+    advice = f"restart them with {AUTHORIZER_ADVICE}"
     return [Finding("acls-not-enforced", Severity.WARNING, what, advice)]
 
 

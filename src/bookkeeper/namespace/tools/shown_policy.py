@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
+from ...streams.policies.quorums import min_quorums_in
 from ...streams.policy_changes import DEFAULTS, with_inherited
 from ...streams.retention.choice import RetentionPolicy
 from ...streams.retention.policies import LAST_GRACE, StreamPolicy, encode_policy
@@ -19,7 +21,11 @@ async def policy_in_force(namespace: Namespace, name: str | None) -> StreamPolic
         return defaults
     stream = await Stream.load(namespace.context, name)
     own = await TopicGuards(namespace).with_topic_limits(name, await stream.settings.own_policy())
-    return with_inherited(own, defaults)
+    policy = with_inherited(own, defaults)
+    bound = min_quorums_in(await stream.settings.effective())
+    if bound is None or policy.replication is None:
+        return policy
+    return replace(policy, replication=bound.applied_to(policy.replication))
 
 
 def shown_policy(policy: StreamPolicy) -> dict[str, Any]:
