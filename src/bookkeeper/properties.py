@@ -6,7 +6,6 @@ implement, in escapes, continued lines and repeated keys, and it adds includes a
 
 from __future__ import annotations
 
-import codecs
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping
@@ -53,7 +52,7 @@ class Definition:
 
 
 def read_text(path: Path) -> str:
-    """Read a file as UTF-8, else as Latin-1. A byte order mark selects UTF-16."""
+    """Read a file as UTF-8, else as Latin-1, which Java's settings files use."""
     try:
         with path.open("rb") as file:
             data = file.read(MAX_BYTES + 1)
@@ -62,7 +61,7 @@ def read_text(path: Path) -> str:
     if len(data) > MAX_BYTES:
         raise ConfigurationError(f"cannot read {path}: a settings file is limited to 1 MiB; check the path")
     try:
-        text = data.decode("utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8")
+        text = data.decode("utf-8")
     except UnicodeDecodeError:
         text = data.decode("latin-1")
     if _BINARY.search(text):

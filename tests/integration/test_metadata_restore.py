@@ -427,7 +427,7 @@ async def test_damaged_files_are_refused_before_the_store_is_touched(tmp_path):
         (good + good, "follows the end"),
         (good.replace(b'"version":1', b'"version":2'), "format version 2"),
         (good.replace(b'"id":7', b'"id":6'), "checksum"),
-        (good.decode().encode("utf-16"), "UTF-16"),
+        (good.decode().encode("utf-16"), "in UTF-8"),
         (b"SQLite format 3\0", "not a header"),
     ):
         (tmp_path / "bad").write_bytes(bad)

@@ -21,7 +21,7 @@ from typing import Any
 from ..client.writer import LedgerWriter
 from ..errors import BookKeeperError, IncorrectParameterError
 from ..runtime import Runtime
-from ..streams.formats.text import InputError, compression_of, decoded, is_utf8, lines, wide_encoding_of
+from ..streams.formats.text import HAS_NUL, InputError, compression_of, decoded, encoding_of, is_utf8, lines
 from .output import EXIT_ERROR, fail, print_error, print_notice, progress_bar, text_of
 from .session import Stop
 
@@ -72,7 +72,7 @@ class Input:
     def __init__(
         self, source: LineSource, *, raw: bool, limit: int, hint: str = "convert it first, or use --raw"
     ) -> None:
-        """Prepare to read `source`. `hint` is the remedy shown for compressed or UTF-16 input."""
+        """Prepare to read `source`. `hint` is the remedy shown for input whose lines do not end at newline bytes."""
         self._hint = hint
         self._source = source
         self._raw = raw
@@ -94,18 +94,18 @@ class Input:
                 os.close(self._fd)
                 return self._rest()
             if not (self._raw or self._lines or self._pieces):
-                self._warn_if_encoded(data)
+                self._require_lines(data)
             entries = self._keep(data) if self._raw or b"\n" not in data else self._split(data)
             if entries:
                 self._lines += len(entries)
                 return entries
         return []
 
-    def _warn_if_encoded(self, head: bytes) -> None:
-        if kind := compression_of(head) or (wide_encoding_of(head) or "")[:6].upper():
-            print_notice(
-                f"warning: {self._source} looks like {kind} data, and is split at every newline byte; {self._hint}"
-            )
+    def _require_lines(self, head: bytes) -> None:
+        """Refuse input whose signature or byte order mark says that newline bytes do not separate its lines."""
+        kind = compression_of(head) or encoding_of(head)
+        if kind != "utf-8":
+            raise BadInput(f"{self._source} is {kind} data, which cannot be split at newline bytes; {self._hint}")
 
     def _keep(self, data: bytes) -> list[bytes]:
         self._pieces.append(data)
@@ -139,7 +139,8 @@ class TextInput:
         try:
             return next(self._batches, [])
         except InputError as error:
-            raise BadInput(error.describe(str(self._source))) from None
+            message = error.describe(str(self._source))
+            raise BadInput(message.replace(HAS_NUL, HAS_NUL.replace("encoding=", "--encoding "))) from None
 
     def _chunks(self) -> Iterator[bytes]:
         with open(self._source.open(), "rb", buffering=0) as stream:

@@ -81,7 +81,7 @@ def append(
     wait: Annotated[float, duration_option("--wait", help="Seconds to wait for another writer to leave.")] = 30.0,
     reopen: Annotated[bool, typer.Option("--reopen", help="Retry through outages of up to five minutes.")] = False,
     text: Annotated[
-        bool, typer.Option("--text", help="Decompress, convert UTF-16 to UTF-8, and drop the BOM and CR line ends.")
+        bool, typer.Option("--text", help="Decompress, follow and drop a byte order mark, and drop CR line ends.")
     ] = False,
     encoding: Annotated[
         str | None, typer.Option("--encoding", help="The input's encoding, such as windows-1252. Implies --text.")

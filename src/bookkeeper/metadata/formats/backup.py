@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from base64 import b64decode, b64encode
-from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE
+from codecs import BOM_UTF8
 from collections.abc import Callable, Iterable, Iterator
 from typing import Annotated, Any, Literal
 
@@ -140,8 +140,6 @@ class BackupWriter:
 
 def parse_header(text: bytes) -> Header:
     """Parse the first line of a backup. Raises `BackupError` if the file is not a backup of a known version."""
-    if text.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
-        raise BackupError("the file is UTF-16, but a backup is UTF-8; convert it back or use the original")
     if text.startswith(b"\x1f\x8b"):
         raise BackupError("the file is compressed with gzip; decompress it first")
     try:
@@ -150,7 +148,7 @@ def parse_header(text: bytes) -> Header:
             raise BackupError(f"the backup has format version {version}; this release reads version {VERSION}")
         return Header.model_validate_json(text)
     except ValidationError:
-        raise BackupError("the first line is not a header written by `bookkeeper metadata backup`") from None
+        raise BackupError("the first line is not a header that `bookkeeper metadata backup` wrote in UTF-8") from None
 
 
 def parse_backup(lines: Iterable[bytes]) -> Iterator[Line]:

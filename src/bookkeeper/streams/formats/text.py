@@ -20,6 +20,10 @@ MAX_ROW_BYTES = 64 << 20
 """Bounds memory. It exceeds the record limit because an expression may select a part of a row."""
 
 NOT_UTF8 = "the text is not UTF-8; convert the file, or name the encoding of all new files, as encoding=windows-1252"
+HAS_NUL = (
+    "the text contains NUL, as UTF-16 without a byte order mark does; name its encoding, as encoding=utf-16-le, or as "
+    "encoding=utf-8 to keep the NULs"
+)
 
 _COMPRESSIONS: dict[str, tuple[bytes, Callable[..., Any]]] = {
     "gzip": (rb"\x1f\x8b\x08", gzip.open),
@@ -35,8 +39,9 @@ _BINARY = {
 _HOLE = bytes(4)
 """The start of a log that was truncated while its writer kept its offset. UTF-32 text starts with fewer zeros."""
 _TAR = re.compile(rb".{257}ustar(\x0000|  \x00)", re.DOTALL)
-_BOMS = {
-    codecs.BOM_UTF32_LE: "utf-32-le",
+_BYTE_ORDER_MARKS = {
+    codecs.BOM_UTF8: "utf-8",
+    codecs.BOM_UTF32_LE: "utf-32-le",  # before that of UTF-16, with which it starts
     codecs.BOM_UTF32_BE: "utf-32-be",
     codecs.BOM_UTF16_LE: "utf-16-le",
     codecs.BOM_UTF16_BE: "utf-16-be",
@@ -63,16 +68,12 @@ def compression_of(head: bytes) -> str | None:
     return next((name for name, (magic, _) in _COMPRESSIONS.items() if re.match(magic, head)), None)
 
 
-def wide_encoding_of(head: bytes) -> str | None:
-    """Return the UTF-16 or UTF-32 encoding that a file's first bytes indicate, or None if they indicate neither."""
-    for bom, name in _BOMS.items():
-        if head.startswith(bom):
-            return name
-    sample = head[:4096]
-    even, odd = sample[::2].count(0), sample[1::2].count(0)
-    if max(even, odd) >= max(2, len(sample) // 4) and min(even, odd) * 10 < max(even, odd):
-        return "utf-16-be" if even > odd else "utf-16-le"
-    return None
+def encoding_of(head: bytes, named: str | None = None) -> str:
+    """Return the encoding of text that starts with `head`: that of its byte order mark, else `named`, else UTF-8."""
+    for mark, encoding in _BYTE_ORDER_MARKS.items():
+        if head.startswith(mark):
+            return encoding
+    return codecs.lookup(named or "utf-8").name
 
 
 def is_encoding(name: str) -> bool:
@@ -117,14 +118,14 @@ def decoded(
     chunks: Iterable[bytes],
     encoding: str | None = None,
     *,
-    verify: bool = False,
+    allow_nul: bool = False,
     on_hole: Callable[[int], None] | None = None,
 ) -> Iterator[bytes]:
     """Decompress a text file's chunks if necessary, and yield them as UTF-8 without a BOM. Raises `InputError`.
 
-    If no encoding is given or detected, the bytes are not validated. If `verify` is set, text that is evidently not in
-    the given encoding raises the error after the last chunk. If `on_hole` is given, a run of zero bytes at the start is
-    skipped, and its length is passed to that function.
+    UTF-8 is passed on as it is, so that the caller can refuse single lines. NUL is refused unless `encoding` or
+    `allow_nul` is given. If `on_hole` is given, a run of zero bytes at the start is skipped, and its length is passed
+    to that function.
     """
     head, chunks = peek(chunks, 265, or_line=True)
     if compression := compression_of(head):
@@ -136,16 +137,18 @@ def decoded(
             raise InputError(f"this is {kind}, not text; unpack or convert it, or choose another format")
     if _TAR.match(head):
         raise InputError("this is a tar archive, not text; unpack it")
-    name = _encoding_of(head, encoding)
-    if name and name != "utf-8":
-        chunks = _transcoded(_verified(chunks, head, name) if verify and name != "utf-8-sig" else chunks, name)
+    name = encoding_of(head, encoding)
+    if name != "utf-8":
+        chunks = _transcoded(chunks, name)
+    if encoding is None and not allow_nul:
+        chunks = _without_nul(chunks)
     yield next(chunks, b"").removeprefix(codecs.BOM_UTF8)
     yield from chunks
 
 
 def utf8_offset(head: bytes, encoding: str | None) -> int | None:
     """Return the offset of a file's text after any BOM, or None if it must be decompressed or converted to UTF-8."""
-    if compression_of(head) or _encoding_of(head, encoding) not in (None, "utf-8"):
+    if compression_of(head) or encoding_of(head, encoding) != "utf-8":
         return None
     return len(codecs.BOM_UTF8) if head.startswith(codecs.BOM_UTF8) else 0
 
@@ -201,44 +204,29 @@ def _after_zeros(chunks: Iterator[bytes], on_hole: Callable[[int], None]) -> Ite
     return chain([text] if text else [], chunks)
 
 
-def _encoding_of(head: bytes, encoding: str | None) -> str | None:
-    detected = "utf-8" if head.startswith(codecs.BOM_UTF8) else wide_encoding_of(head)
-    name = codecs.lookup(encoding).name if encoding else detected
-    if head.startswith((codecs.BOM_UTF8, *_BOMS)) or name in ("utf-16", "utf-32"):
-        return detected or f"{name}-be"  # a BOM is certain, so one option serves a folder of mixed files
-    return name
-
-
-def _verified(chunks: Iterable[bytes], head: bytes, encoding: str) -> Iterator[bytes]:
-    """Yield a file's chunks, then raise `InputError` if the text looks like UTF-8 or UTF-16 instead of `encoding`."""
-    # Legacy text is hardly ever valid UTF-8 unless it is ASCII, and the line ends of UTF-16 and UTF-32 have NULs.
-    wide, decoder = encoding.startswith(("utf-16", "utf-32")), codecs.getincrementaldecoder("utf-8")()
-    valid, differs = True, False
+def _without_nul(chunks: Iterable[bytes]) -> Iterator[bytes]:
+    line = 1
     for chunk in chunks:
-        try:
-            text = decoder.decode(chunk) if valid else ""
-            valid, differs = valid and "\0" not in text, differs or ("\n" in text if wide else not text.isascii())
-        except UnicodeDecodeError:
-            valid = False
+        if (at := chunk.find(b"\0")) >= 0:
+            raise InputError(HAS_NUL, line + chunk.count(b"\n", 0, at))
+        line += chunk.count(b"\n")
         yield chunk
-    if actual := "utf-8" if valid and differs else not wide and wide_encoding_of(head):
-        raise InputError(
-            f"the text looks like {actual}, not {encoding}; save it with a BOM, or first ingest only the {actual} "
-            f"files, with encoding={actual} and a pathGlobFilter that selects them, and then repeat this run"
-        )
 
 
 def _transcoded(chunks: Iterable[bytes], encoding: str) -> Iterator[bytes]:
-    decoder, line = codecs.getincrementaldecoder(encoding)(), 1
+    line = 1
     try:
-        for chunk in chunks:
-            text = decoder.decode(chunk)
+        for text in codecs.iterdecode(chunks, encoding):
             line += text.count("\n")
             yield text.encode()
-        yield decoder.decode(b"", final=True).encode()
-    except UnicodeDecodeError as error:
-        line += error.object[: error.start].decode(encoding, "replace").count("\n")
-        raise InputError(f"the text is not valid {encoding} ({error.reason}); check the encoding", line) from None
+    except UnicodeError as error:
+        if isinstance(error, UnicodeDecodeError):
+            line += error.object[: error.start].decode(encoding, "replace").count("\n")
+        reason = getattr(error, "reason", error)
+        remedy = "check the encoding"
+        if encoding in ("utf-16", "utf-32"):  # these names remain only for text without a byte order mark
+            remedy = f"name the byte order too, as in {encoding}-le"
+        raise InputError(f"the text is not valid {encoding} ({reason}); {remedy}", line) from None
 
 
 def _decompressed(chunks: Iterator[bytes], compression: str) -> Iterator[bytes]:

@@ -13,7 +13,7 @@ from pyspark.sql import functions as F  # noqa: N812
 from pyspark.sql.pandas.types import from_arrow_type
 from pyspark.sql.types import ArrayType, DataType, MapType, StringType, StructField, StructType, TimestampType
 
-from ....streams.formats.text import wide_encoding_of
+from ....streams.formats.text import encoding_of
 from ....streams.rows.vectors import arrow_type
 from ...errors import JobError, OptionError, plain_errors
 from ...files import locate
@@ -170,9 +170,9 @@ def _detect_dialect(file: SourceFile, scanner: Scanner) -> tuple[dict[str, str],
     if options.format not in ("csv", "text") or file.name.endswith(HADOOP_CODECS):
         return {}, None
     with opened(file) as stream:
-        wide = wide_encoding_of(stream.read(4096))
-    if wide and (options.format == "text" or not options.encoding):
-        raise JobError(f"{file.name} is {wide}, which Spark's own reader does not detect; convert it to UTF-8")
+        encoding = encoding_of(stream.read(4), options.encoding)
+    if encoding != "utf-8" and (options.format == "text" or not options.encoding):
+        raise JobError(f"{file.name} is {encoding}, which Spark's own reader takes for UTF-8; convert it to UTF-8")
     if options.format == "text" or scanner.has_spark_dialect:
         return {}, None
     table = scanner.csv_layout(file)

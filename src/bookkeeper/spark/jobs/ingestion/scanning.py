@@ -248,12 +248,13 @@ class Scanner:
             yield from self._decode(stream, file)
 
     def _decode(
-        self, stream: pa.NativeFile, file: SourceFile, on_hole: Callable[[int], None] = lambda _: None, **more: bool
+        self, stream: pa.NativeFile, file: SourceFile, on_hole: Callable[[int], None] = lambda _: None
     ) -> Iterator[bytes]:
         """Yield a file's text as UTF-8, without leading zero bytes unless the options make them data."""
-        options = self.options
-        binary = options.flag("wholetext") or b"\0" in (options.line_separator or b"")
-        return decoded(_unpacked(stream, file.size), options.encoding, on_hole=None if binary else on_hole, **more)
+        options, chunks = self.options, _unpacked(stream, file.size)
+        if options.flag("wholetext") or b"\0" in (options.line_separator or b""):
+            return decoded(chunks, options.encoding, allow_nul=True)
+        return decoded(chunks, options.encoding, on_hole=on_hole)
 
     def must_read(self, part: Part) -> bool:
         """Return whether finding the columns of a part of a file requires reading its rows."""
@@ -351,7 +352,7 @@ class Scanner:
         """Yield the text of a range of a file. Raises `JobError` if the text changed after the ingest was planned."""
         start, end, at, crc = part.start.offset, part.end.offset, 0, part.start.crc
         if part.seek is None:
-            chunks = self._decode(stream, part.file, verify=True)
+            chunks = self._decode(stream, part.file)
         else:
             at, chunks = start, chunks_of(stream, part.seek + start, part.seek + end)
         for chunk in chunks:
