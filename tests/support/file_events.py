@@ -9,6 +9,8 @@ import shutil
 from itertools import count
 
 NOTES = ["plain", "with, comma", 'a "quote"', "two {0}\nlines {0}", "é列", " padded ", "C:\\dir"]
+BY_CONTENT = {"fileIdentity": "content", "changedFiles": "store"}
+"""The reader options that describe a `Source`: its files are copied and moved, and its names are used again."""
 
 
 class Source:

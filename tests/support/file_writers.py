@@ -4,7 +4,6 @@ A program's `play` is a generator. It yields wherever an ingest may run, and yie
 program is about to take rows out of the source.
 """
 
-import gzip
 import os
 import shutil
 from collections import Counter
@@ -48,60 +47,11 @@ class Disk:
         self.history.append(("remove", name))
         (self.directory / name).unlink()
 
-    def copy(self, name, new, pack=bytes):
-        """Keeps the time, as gzip and `cp -p` do."""
+    def copy(self, name, new):
+        """Keeps the time, as `cp -p` does."""
         self.history.append(("copy", name, new))
-        (self.directory / new).write_bytes(pack((self.directory / name).read_bytes()))
+        (self.directory / new).write_bytes((self.directory / name).read_bytes())
         shutil.copystat(self.directory / name, self.directory / new)
-
-
-def logger(disk, name, *, hidden=False):
-    """A log under logrotate. `hidden`: the source's pattern excludes the rotated files."""
-    rng, log, rotated = disk.rng, f"{name}.log", []
-    mode = rng.choice(["create", "nocreate", "copytruncate", "renamecopy", "copy"])
-    dated, keep, plain = rng.random() < 0.4, rng.choice([1, 2, 9]), rng.choice([0, 1, 9])  # 1 is delaycompress
-    banner, footer = rng.choice([0, 1, 3, 6, 25]), rng.choice([0, 0, 1, 4]) * (mode != "copy")
-    disk.history.append((log, mode))
-    for day in range(rng.randint(2, 5)):
-        disk.write(log, disk.banner(name, banner) if mode != "copy" or not day else "", "a")
-        yield
-        for _ in range(rng.choice([0, 1, 1, 2])):
-            disk.write(log, disk.fresh(), "a")
-            yield
-        disk.write(log, disk.banner(f"{name} stops", footer), "a")
-        yield RUN if hidden or mode == "copy" or len(rotated) >= keep else None
-        while len(rotated) >= keep:
-            disk.remove(rotated.pop())
-        for at in reversed(range(0 if dated else len(rotated))):
-            disk.rename(rotated[at], new := f"{log}.{at + 2}{'.gz' * rotated[at].endswith('.gz')}")
-            rotated[at] = new
-        rotated.insert(0, f"{log}-2024060{day}" if dated else f"{log}.1")
-        yield from _rotate(disk, mode, log, rotated[0], hidden)
-        if plain < len(rotated):
-            disk.copy(rotated[plain], f"{rotated[plain]}.gz", gzip.compress)
-            yield
-            disk.remove(rotated[plain])
-            rotated[plain] += ".gz"
-
-
-def _rotate(disk, mode, log, target, hidden):
-    if mode in ("create", "nocreate"):
-        disk.rename(log, target)
-        if mode == "create":
-            disk.write(log, "")
-        yield
-        if not hidden and disk.rng.random() < 0.3:  # the logger has not reopened its file yet
-            disk.write(target, disk.fresh(), "a")
-    elif mode == "renamecopy":
-        disk.rename(log, f"{log}.tmp")
-        yield
-        disk.write(target, disk.read(f"{log}.tmp"))
-        disk.remove(f"{log}.tmp")
-    else:
-        yield from _copy_slowly(disk, log, target)
-        if mode == "copytruncate":
-            disk.write(log, "")
-    yield
 
 
 def _copy_slowly(disk, name, target):
@@ -162,12 +112,11 @@ def copier(disk, name, *, forks=False):
 def draw(disk):
     """Return the programs of one history, and the reader options that the manual prescribes for them."""
     rng = disk.rng
+    by_content = {"fileIdentity": "content", "changedFiles": "store"}
     return rng.choice([
-        ([logger(disk, "app")], {}),
-        ([logger(disk, "app"), logger(disk, "web")], {}),
-        ([logger(disk, "app", hidden=True)], {"pathGlobFilter": "*.log"}),
-        ([logger(disk, "app"), uploader(disk, "orders")], {}),
-        ([uploader(disk, "orders"), exporter(disk, "sales"), copier(disk, "notes")], {}),
+        ([uploader(disk, "orders"), uploader(disk, "returns")], {}),
+        ([uploader(disk, "orders"), exporter(disk, "sales")], {"changedFiles": "store", "skipCopies": "true"}),
+        ([uploader(disk, "orders"), exporter(disk, "sales"), copier(disk, "notes")], by_content),
         ([exporter(disk, "sales", equal_days=True), uploader(disk, "orders")], {"fileIdentity": "path"}),
         ([copier(disk, "notes", forks=True), uploader(disk, "orders")], {"fileIdentity": "content"}),
     ])  # fmt: skip
@@ -186,8 +135,8 @@ def play(disk, programs, ingest):
 
 
 def check(disk, stored):
-    """Every row is stored once. A log that holds only its banner can pass for a copy, so banners may be fewer."""
-    found = Counter(stored)
-    lost, repeated = disk.rows + Counter(set(disk.fixed)) - found, found - disk.rows - disk.fixed
+    """Every row is stored once, and so is every line of each banner."""
+    found, written = Counter(stored), disk.rows + disk.fixed
+    lost, repeated = written - found, found - written
     assert not lost, f"lost {list(lost)[:3]}: {disk.history}"
     assert not repeated, f"repeated {list(repeated)[:3]}: {disk.history}"

@@ -7,9 +7,10 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pyarrow as pa
+import pytest
 
 from bookkeeper.spark.errors import JobError
-from bookkeeper.spark.jobs.ingest import CHOOSE_KIND, IngestPlan, Run
+from bookkeeper.spark.jobs.ingest import IngestPlan, Run
 from bookkeeper.spark.jobs.ingestion import checkpoint as checkpoints
 from bookkeeper.spark.jobs.ingestion.scanning import FILE, TEXT
 from bookkeeper.streams.publishing.marker import Marker
@@ -99,7 +100,7 @@ class Folder:
         (self.source / name).rename(self.source / new)
 
     def run(self, files=(), *, pattern="", format="text", settle=0, fail=False, **reading):
-        """Return the notices, with file names relative to the source, and without the advice to set `fileKind`.
+        """Return the notices, with file names relative to the source.
 
         `fail` is True to fail the first batch, or "after storing" to stop between its write and its checkpoint.
         """
@@ -112,4 +113,12 @@ class Folder:
             checkpoint.save()
             run.store_files(checkpoint, None)
         self.report = run.report
-        return "\n".join(each for each in run.report.notices if each != CHOOSE_KIND).replace(f"{self.source}/", "")
+        return "\n".join(run.report.notices).replace(f"{self.source}/", "")
+
+    def stop(self, files=(), **options):
+        """Return the error of a run that must fail without storing a row, with file names relative to the source."""
+        before = list(self.rows)
+        with pytest.raises(JobError) as error:
+            self.run(files, **options)
+        assert self.rows == before
+        return str(error.value).replace(f"{self.source}/", "")

@@ -67,7 +67,7 @@ def test_only_the_last_deleted_deliveries_are_remembered(folder, kind, clean):
         folder.run({f"day{day}": text(day, day + 1)}, fileKind=kind, cleanSource=clean)
         (folder.source / f"day{day}").unlink(missing_ok=True)
     assert len(records(folder)) == REMEMBERED + 1
-    folder.run({f"day{DAYS - 3}": text(DAYS - 3, DAYS - 2)})
+    folder.run({f"day{DAYS - 3}": text(DAYS - 3, DAYS - 2)}, skipCopies="true")
     assert folder.rows == rows(0, DAYS)
 
 
@@ -75,8 +75,7 @@ def test_without_a_kind_a_file_that_was_moved_away_is_never_forgotten(folder):
     for day in range(3 * REMEMBERED):
         folder.run({f"day{day}": text(day, day + 1)})
         (folder.source / f"day{day}").unlink()
-    folder.run({"back": text(0, 1)})
-    assert folder.rows == rows(0, 3 * REMEMBERED)
+    assert "back has the content of day0" in folder.stop({"back": text(0, 1)})
 
 
 @pytest.mark.parametrize("kind", ["logs", "deliveries", "cumulative"])
@@ -89,7 +88,8 @@ def test_files_outside_the_current_pattern_are_not_forgotten(folder, kind):
 def test_a_changed_delivery_is_not_forgotten(folder):
     folder.run({"first": "stored\n"}, fileKind="deliveries")
     for day in range(3 * REMEMBERED):
-        assert "first has changed" in folder.run({"first": f"edit {day}\n", f"day{day}": text(day, day + 1)})
+        files = {"first": f"edit {day}\n", f"day{day}": text(day, day + 1)}
+        assert "first has changed" in folder.run(files, changedFiles="skip")
         (folder.source / f"day{day}").unlink()
     assert folder.rows == ["stored", *rows(0, 3 * REMEMBERED)]
 

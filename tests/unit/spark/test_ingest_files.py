@@ -66,7 +66,8 @@ def small_chunks(monkeypatch):
 
 
 SAVED_AS = {
-    **{name: lambda text, name=name: text.encode(name) for name in ("utf-8-sig", "utf-16", "utf-16-be", "utf-32")},
+    **{name: lambda text, name=name: text.encode(name) for name in ("utf-8-sig", "utf-16", "utf-32")},
+    "utf-16-be": lambda text: f"\ufeff{text}".encode("utf-16-be"),
     **{each.__name__: lambda text, each=each: each.compress(text.encode("utf-16")) for each in (gzip, bz2, lzma)},
     "crlf": lambda text: text.replace("\n", "\r\n"),
     "cr": lambda text: text.replace("\n", "\r"),
@@ -142,7 +143,7 @@ def test_random_standard_csv_round_trips(read):
         writer = csv.DictWriter(out := io.StringIO(), names, delimiter=rng.choice(",;\t|"))
         writer.writeheader()
         writer.writerows(rows)
-        assert read("csv", out.getvalue(), header=True) == rows
+        assert read("csv", out.getvalue(), header=True, encoding="utf-8") == rows
 
 
 @pytest.mark.parametrize(
@@ -370,14 +371,25 @@ def test_the_bom_of_a_concatenated_file_is_no_data(read, header):
 
 
 @pytest.mark.parametrize("format", ["csv", "json", "text"])
-@pytest.mark.parametrize(("actual", "named"), [("utf-8", "cp1252"), ("utf-16-le", "cp1252"), ("utf-8", "utf-16-le")])
-def test_a_file_in_another_encoding_is_refused(read, small_chunks, format, actual, named):
-    text = '["Köln"]\n' * 2
-    expected = read(format, text)
-    for right in named, "utf-8-sig":
-        assert read(format, text.encode(right), encoding=named) == expected
-    with pytest.raises(JobError, match=f"f0: the text looks like {actual}, not {named}"):
-        read(format, text.encode(actual), encoding=named)
+@pytest.mark.parametrize("named", ["cp1252", "utf-16-le", "utf-16-be", "utf-32-le"])
+def test_text_follows_its_byte_order_mark_or_else_the_named_encoding(read, small_chunks, format, named):
+    text, options = '["Köln"]\n' * 2, {"header": False}
+    expected = read(format, text, **options)
+    for actual in named, "utf-8-sig", "utf-16":
+        assert read(format, text.encode(actual), encoding=named, **options) == expected
+    if named != "cp1252":
+        with pytest.raises(JobError, match=r"f0, line 1: the text contains NUL.*encoding=utf-16-le"):
+            read(format, text.encode(named), **options)
+
+
+def test_a_named_encoding_is_trusted(read):
+    assert read("text", "Ã¶\n".encode("cp1252"), encoding="cp1252") == ["Ã¶".encode()]
+    assert read("text", "a\nb\0c\n", encoding="utf-8") == [b"a", b"b\0c"]
+    for encoding in "utf-8", "utf-16":
+        with pytest.raises(JobError, match="line 2: the text contains NUL"):
+            read("text", "a\nb\0c\n".encode(encoding))
+    with pytest.raises(JobError, match="name the byte order too, as in utf-16-le"):
+        read("text", "a\n".encode("utf-16-le"), encoding="utf-16")
 
 
 def test_empty_arrays_and_objects_fix_no_type(tmp_path):

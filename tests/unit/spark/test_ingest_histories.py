@@ -1,18 +1,24 @@
 """Ingest against the truth of the programs that write its files, without Spark."""
 
+import codecs
 import gzip
 import json
+import os
 import random
 import shutil
+from collections import Counter
 from contextlib import suppress
 from functools import partial
 
 import google_crc32c
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 pytest.importorskip("pyspark")
 
 from bookkeeper.spark.errors import JobError, OptionError
+from bookkeeper.spark.jobs.ingestion import unstated
 from tests.support import file_writers
 from tests.support.ingest_folder import Folder, rows, skip_syncs, text
 from tests.support.scale import scaled
@@ -46,114 +52,144 @@ def test_histories_store_every_row_once(tmp_path, monkeypatch):
         run_history(tmp_path / str(seed), seed)
 
 
-@pytest.mark.parametrize("first_run", [0, 1])
-def test_quiet_days_repeat_no_log_and_lose_no_banner(folder, first_run):
-    for day, events in enumerate(["", text(0, 10), "", "", text(10, 20), text(20, 30)]):
-        for age in range(day, 0, -1):
-            (folder.source / f"app.log.{age - 1}".removesuffix(".0")).rename(folder.source / f"app.log.{age}")
-        folder.write({"app.log": "started\n" + events}, age=1000 - day)
-        if day >= first_run:
-            folder.run()
-    assert sorted(folder.rows) == sorted(["started"] * 6 + rows(0, 30))
+def test_without_options_a_history_is_stored_exactly_or_stops_before_any_harm(tmp_path, monkeypatch):
+    skip_syncs(monkeypatch)
+    stops = []
+    for seed in range(scaled(100, 5000)):
+        (root := tmp_path / str(seed)).mkdir()
+        source = Folder(root)
+        disk = file_writers.Disk(source.source, random.Random(seed))
+        programs, _ = file_writers.draw(disk)
+        try:
+            file_writers.play(disk, programs, source.run)
+        except JobError as error:
+            stops.append(str(error))
+            assert not Counter(source.rows) - disk.rows - disk.fixed, (seed, disk.history)
+        else:
+            file_writers.check(disk, source.rows)
+        shutil.rmtree(root)
+    assert all("fileKind=" in each for each in stops)
+    assert 0 < len(stops) <= seed
 
 
-@pytest.mark.parametrize("rotated", ["access.log.1", "../elsewhere"])
-@pytest.mark.parametrize("monday", [1, 50])
-def test_a_common_banner_is_no_edit(folder, rotated, monday):
-    folder.run({"access.log": BANNER + text(0, monday)})
-    (folder.source / "access.log").rename(folder.source / rotated)
-    for end in 100, 150:
-        folder.run({"access.log": BANNER + text(monday, end)}, pathGlobFilter="*.log")
-    assert [row for row in folder.rows if row[0] != "#"] == rows(0, 150)
+MONDAY = "item\ntea\ncake\n"
+ALIKE = {
+    "has the content of": MONDAY,
+    "is the beginning of": "item\ntea\n",
+    "starts with all of": MONDAY + "soup\n",
+}
+CSV = {"format": "csv", "header": "true"}
 
 
-@pytest.mark.parametrize(("identity", "stored"), [("path", "tea tea tea cake"), ("auto", "tea cake")])
-def test_equal_exports_are_stored_on_request_or_reported(folder, identity, stored):
-    for day, sold in enumerate(["tea\n", "tea\n", "tea\ncake\n"]):
-        notices = folder.run({f"{day}.txt": sold}, fileIdentity=identity, skipCopies="false")
-        doubt = f"recognised {day}.txt as the stored file {day - 1}.txt; "
-        doubt += "if every new name is a new file, rerun with fileIdentity=path"
-        assert notices == (doubt if day and identity == "auto" else "")
-        (folder.source / f"{day}.txt").unlink()
-    assert folder.rows == stored.split()
+@pytest.mark.parametrize("relation", ALIKE)
+@pytest.mark.parametrize("choice", [{"fileKind": "deliveries"}, {"fileIdentity": "path"}, {"skipCopies": "false"}])
+def test_a_file_that_may_be_a_copy_stops_the_run_until_it_is_declared_new(folder, relation, choice):
+    folder.run({"monday": MONDAY}, **CSV)
+    message = folder.stop({"tuesday": ALIKE[relation], "wednesday": "item\nrice\n"}, **CSV)
+    assert message.startswith(f"tuesday {relation} monday, so it may be new or a copy; set fileKind=deliveries")
+    folder.run(**CSV, **choice)
+    assert (folder.run(**CSV), folder.rows) == ("", ["tea", "cake", *ALIKE[relation].split()[1:], "rice"])
 
 
-@pytest.mark.parametrize("tuesday", ["tea\n", "tea\ncake\n"])
-@pytest.mark.parametrize(("format", "header"), [("text", ""), ("csv", "item\n")])
-def test_file_identity_path_stores_the_rows_that_passed_for_renamed(folder, tuesday, format, header):
-    run = partial(folder.run, format=format, header="true")
-    run({"monday": header + "tea\n"})
-    (folder.source / "monday").unlink()
-    assert "fileIdentity=path" in run({"tuesday": header + tuesday})
-    run()
-    with pytest.raises(JobError, match="batch failed"):
-        run(fileIdentity="path", fail=True)
-    for identity in "path", "path", "auto":
-        assert (run(fileIdentity=identity), sorted(folder.rows)) == ("", sorted(["tea", *tuesday.split()]))
+@pytest.mark.parametrize("relation", ALIKE)
+def test_a_file_that_is_declared_a_copy_stores_only_the_rows_that_it_adds(folder, relation):
+    folder.run({"monday": MONDAY}, **CSV)
+    folder.run({"tuesday": ALIKE[relation]}, fileIdentity="content", **CSV)
+    folder.run(**CSV)
+    assert folder.rows == max(MONDAY, ALIKE[relation], key=len).split()[1:]
+
+
+@pytest.mark.parametrize("tuesday", ALIKE.values())
+@pytest.mark.parametrize("monday", ["in the same run", "deleted", "cleaned"])
+def test_a_file_may_also_be_a_copy_of_a_new_or_a_removed_file(folder, tuesday, monday):
+    folder.write({"monday": MONDAY}, age=100)
+    if monday != "in the same run":
+        folder.run(cleanSource="delete" if monday == "cleaned" else "off", **CSV)
+        (folder.source / "monday").unlink(missing_ok=True)
+    assert "may be new or a copy" in folder.stop({"tuesday": tuesday}, **CSV)
+
+
+def test_a_beginning_that_cannot_be_compared_is_never_taken_for_a_copy(folder):
+    folder.run({"a": text(0, 50)}, cleanSource="delete")
+    assert "remove the file if it is a copy" in folder.stop({"b": text(0, 30)}, fileIdentity="content")
+
+
+def test_files_that_only_start_alike_are_new_as_long_as_they_can_be_compared(folder, monkeypatch):
+    monkeypatch.setattr(unstated, "COMPARED_FILES", 2)
+    for day in range(3):
+        assert folder.run({f"{day}": text(0, 30) + "x" * (9 - day) + "\n"}) == ""
+    assert "3 starts with the same rows as 0" in folder.stop({"3": text(0, 30) + "y\n"})
+    assert len(folder.rows) == 93
+
+
+@pytest.mark.parametrize("format", ["csv", "json", "parquet"])
+def test_files_without_rows_are_no_copies(folder, format):
+    pq.write_table(pa.table({"item": pa.array([], pa.string())}), parquet := pa.BufferOutputStream())
+    empty = {"csv": "item\n", "json": "[]", "parquet": parquet.getvalue().to_pybytes()}[format]
+    for files in {"a": empty, "b": empty}, {"c": empty}:
+        assert folder.run(files, format=format, header="true") == ""
+
+
+def test_equal_files_in_different_partitions_are_new(folder):
+    folder.run({"day=1/f": text(0, 2), "day=2/f": text(0, 2), "day=3/f": text(0, 1)})
+    assert len(folder.rows) == 5
+
+
+def test_a_file_that_keeps_its_time_is_followed_to_its_new_name(folder):
+    folder.run({"a": text(0, 5)})
+    folder.rename("a", "b")
+    assert folder.run() == ""
+    time = (folder.source / "b").stat().st_mtime_ns
+    folder.write({"b.gz": gzip.compress(text(0, 5).encode())})
+    os.utime(folder.source / "b.gz", ns=(time, time))
+    (folder.source / "b").unlink()
+    assert (folder.run({"a": text(5, 8)}), folder.rows) == ("", rows(0, 8))
+
+
+@pytest.mark.parametrize("reading", [{}, {"fileIdentity": "path"}, {"skipCopies": "false"}])
+def test_a_source_that_was_moved_without_its_times_needs_a_choice(folder, reading):
+    folder.write({"a": text(0, 5), "b": text(5, 8)}, age=100)
+    folder.run(**reading)
+    folder.source = shutil.copytree(folder.source, folder.source.with_name("moved"), copy_function=shutil.copy)
+    assert "fileIdentity=content" in folder.stop({"b": text(5, 10)}, **reading)
+    folder.run(fileIdentity="content")
+    assert (folder.run(**reading), folder.rows) == ("", rows(0, 10))
+
+
+def test_a_file_that_is_being_written_again_waits(folder):
+    folder.run({"f": text(0, 30)})
+    assert "may still be written to" in folder.run({"f": text(0, 10)}, settle=3600)
+    folder.run({"f": text(0, 40)}, settle=3600)
+    assert "f has changed" in folder.stop({"f": text(40, 45)}, settle=3600)
+    assert folder.rows == rows(0, 40)
 
 
 @pytest.mark.parametrize("remedy", [{"skipCopies": "false"}, {"fileIdentity": "path"}])
 def test_a_skipped_copy_is_stored_on_request_after_its_original_is_removed(folder, remedy):
     folder.run({"monday": "tea\n"})
-    assert "skipCopies=false" in folder.run({"tuesday": "tea\n"})
+    assert "skipCopies=false" in folder.run({"tuesday": "tea\n"}, skipCopies="true")
+    assert "tuesday: it is a copy of monday" in folder.run()
     (folder.source / "monday").unlink()
     for options in remedy, remedy, {}:
         assert (folder.run(**options), folder.rows) == ("", ["tea", "tea"])
 
 
-@pytest.mark.parametrize("banner", ["", BANNER], ids=["plain", "banner"])
-@pytest.mark.parametrize("pattern", ["*", "*.log"])
-@pytest.mark.parametrize("copytruncate", [False, True])
-def test_log_rotation_causes_no_warning(folder, banner, pattern, copytruncate):
-    disk = file_writers.Disk(folder.source, random.Random(0))
-    for day, events in enumerate([5, 30, 0, 5, 5]):
-        disk.write("app.log", banner + disk.fresh([events]))
-        assert all(each.startswith("skipped") for each in folder.run(pathGlobFilter=pattern).splitlines())
-        if day:
-            disk.copy("app.log.1", "app.log.2.gz", gzip.compress)
-        if copytruncate:
-            disk.write("app.log.1", disk.read("app.log"))
-        else:
-            disk.rename("app.log", "app.log.1")
-    file_writers.check(disk, [row for row in folder.rows if row[0] != "#"])
+@pytest.mark.parametrize("kind", ["auto", "logs", "deliveries", "cumulative"])
+def test_a_checkpoint_of_utf_16_without_a_byte_order_mark_continues_with_its_encoding(folder, kind):
+    def wide(stop):
+        return {"wide": text(0, stop).encode("utf-16-le")}
+
+    folder.write(wide(5), age=100)
+    folder.run(fileKind=kind, encoding="utf-16-le")  # release 0.7.0 wrote the same checkpoint without the option
+    assert folder.run() == ""
+    for choice in {}, {"changedFiles": "auto" if kind == "logs" else "store"}:
+        assert "wide, line 1: the text contains NUL" in folder.stop(wide(8), **choice)
+    folder.run({"marked": codecs.BOM_UTF8 + text(8, 9).encode()}, encoding="utf-16-le")
+    assert sorted(folder.rows) == rows(0, 9)
 
 
-def test_numbered_exports_do_not_pass_for_a_rotation(folder):
-    folder.write({"all": text(0, 2), "day.1": "tea\n"}, age=100)
-    folder.run()
-    (folder.source / "day.1").unlink()
-    notices = folder.run({"all.1": text(0, 4), "day.2": "tea\n"})
-    assert "all.1 begins like all" in notices
-    assert "recognised day.2" in notices
-
-
-@pytest.mark.parametrize(("format", "size"), [("text", 50), ("csv", 3)])
-@pytest.mark.parametrize("backup", ["f.2024-06-01", "f.bak"])
-@pytest.mark.parametrize("pattern", ["*", "f"])
-def test_a_file_that_is_edited_after_a_backup_is_not_read_again(folder, format, size, backup, pattern):
-    run = partial(folder.run, format=format, pathGlobFilter=pattern)
-    run({"f": text(0, size)})
-    folder.write({backup: text(0, size)})
-    for at in 0, size // 2, size - 1:
-        folder.write({"f": text(0, at) + "corrected\n" + text(at + 1, size)}, age=-1 - at)
-        assert "f has changed" in run()
-    assert folder.rows == rows(0, size)
-
-
-@pytest.mark.parametrize("pattern", ["*", "f"])
-@pytest.mark.parametrize(
-    ("choice", "notice", "stored"), [("auto", "changedFiles=skip", 20), ("skip", "f has changed", 10)]
-)
-def test_a_short_text_after_a_backup_may_be_the_next_log(folder, pattern, choice, notice, stored):
-    folder.run({"f": text(0, 10)})
-    files = {"f-20240601": text(0, 10), "f": text(0, 5) + "corrected\n" + text(6, 10)}
-    assert notice in folder.run(files, pathGlobFilter=pattern, changedFiles=choice)
-    assert len(folder.rows) == stored
-
-
-def test_the_advice_for_mixed_encodings_stores_all_files(folder):
-    with pytest.raises(JobError, match=r"b: .*with encoding=utf-8 and a pathGlobFilter"):
-        folder.run({"a": "Zürich\n".encode("cp1252"), "b": "Köln\n"}, encoding="cp1252")
+def test_mixed_encodings_are_stored_by_one_run_for_each(folder):
+    folder.write({"a": "Zürich\n".encode("cp1252"), "b": "Köln\n"})
     folder.run(encoding="utf-8", pathGlobFilter="b")
     assert (folder.run(encoding="cp1252"), folder.rows) == ("", ["Köln", "Zürich"])
 
@@ -174,33 +210,28 @@ def test_an_unfinished_upload_waits(folder):
 
 @pytest.mark.parametrize("size", [3, 10, 100])
 @pytest.mark.parametrize("end", ["\n", ""])
-def test_edited_files_are_not_read_again(folder, size, end):
+def test_an_edited_or_replaced_file_stops_the_run(folder, size, end):
     old = rows(0, size)
-    edits = [old[::-1], old[:2], ["new", *old], [*old[1:], "new"]]
+    edits = [old[::-1], old[:2], ["new", *old], [*old[1:], "new"], ["other"]]
     edits += [[*old[:at], *new, *old[at + 1 :]] for at in (0, size // 2, size - 2, size - 1) for new in ([], ["fixed"])]
     edits += [["fixed", *old[1:-1], "total"], [*old[:-1], "fixed", "new"]] if size >= 10 else []
     folder.run({"f": "\n".join(old) + end})
     for age, lines in enumerate(edits, 1):
         folder.write({"f": "\n".join(lines) + end}, age)
-        assert "changedFiles=store" in folder.run(), lines
-    assert folder.rows == old
+        assert "changedFiles=store" in folder.stop(), lines
     folder.run(changedFiles="store")
     assert (folder.run(), folder.rows) == ("", old + edits[-1])
 
 
 def test_a_replaced_file_is_left_out_on_request(folder):
     folder.run({"f": text(0, 5)})
-    assert "changedFiles=skip" in folder.run({"f": text(5, 11)})
-    assert "f has changed" in folder.run({"f": text(11, 20)}, changedFiles="skip")
-    assert folder.rows == rows(0, 11)
+    assert "changedFiles=skip" in folder.stop({"f": text(5, 11)})
+    assert "f has changed" in folder.run(changedFiles="skip")
+    assert "f has changed" in folder.run({"g": text(11, 12)})
+    assert "changedFiles=skip" in folder.stop({"f": text(5, 10)})
+    assert folder.rows == [*rows(0, 5), "row 11"]
     with pytest.raises(OptionError, match="auto, store, skip"):
         folder.run(changedFiles="yes")
-
-
-def test_a_rotated_name_that_is_used_again_is_no_edit(folder):
-    folder.run({"log.1": text(0, 25) + "monday\n"})
-    folder.run({"log.1": text(0, 25) + "tuesday\n"})
-    assert folder.rows[-1] == "tuesday"
 
 
 def test_an_overwrite_with_equal_content_is_reported(folder):
@@ -210,7 +241,7 @@ def test_an_overwrite_with_equal_content_is_reported(folder):
     assert (folder.run(), folder.rows) == ("", ["tea"])
 
 
-def test_of_the_changed_files_of_format_2_only_a_rotated_log_is_read(folder, tmp_path):
+def test_a_checkpoint_of_format_2_continues(folder, tmp_path):
     def old(record):
         lines = [google_crc32c.value(line) for line in files[record[3]].encode().splitlines()]
         return [*record[:7], lines[:3] + lines[-2:], *record[8:10]]
@@ -220,5 +251,8 @@ def test_of_the_changed_files_of_format_2_only_a_rotated_log_is_read(folder, tmp
     for path in tmp_path.glob("state/ingest/*.json"):
         state = json.loads(path.read_text())
         path.write_text(json.dumps(state | {"format": 2, "files": {k: old(v) for k, v in state["files"].items()}}))
-    assert "cut has changed" in folder.run({"grows": text(130, 150), "log.1": files["log"]}, pathGlobFilter="*[!1]")
+    assert "cut has changed" in folder.run({"grows": text(130, 150)})
+    assert "may be new or a copy" in folder.stop({"part": text(130, 135)})
+    (folder.source / "part").unlink()
+    folder.run({"new": BANNER + text(50, 100)})
     assert sorted(row for row in folder.rows if row[0] != "#") == sorted(rows(0, 150))

@@ -10,13 +10,13 @@ pytest.importorskip("pyspark")
 from bookkeeper.spark.errors import JobError
 from bookkeeper.spark.jobs.ingestion import checkpoint as checkpoints
 from bookkeeper.spark.jobs.ingestion import scanning, survey
-from bookkeeper.spark.jobs.ingestion.identity import Inventory
 from bookkeeper.spark.jobs.ingestion.listing import Listing
 from bookkeeper.spark.jobs.ingestion.reader_options import ReaderOptions
 from bookkeeper.spark.jobs.ingestion.rule import upgraded
 from bookkeeper.spark.jobs.ingestion.scanning import LINE, PROBLEM, TEXT, Scanner
+from bookkeeper.spark.jobs.ingestion.unstated import UnstatedFiles
 from bookkeeper.streams.publishing.marker import Marker
-from tests.support.file_events import Source
+from tests.support.file_events import BY_CONTENT, Source
 from tests.support.scale import scaled
 
 
@@ -43,7 +43,7 @@ class Job:
             checkpoint.save()
             listing = Listing(str(self.root / "in"), options, "/state")
             for _ in range(2):
-                inventory = Inventory(checkpoint.state.files, listing, scanner, lambda *_: unsettled)
+                inventory = UnstatedFiles(checkpoint.state.files, listing, scanner, lambda *_: unsettled)
                 self.surveyed = inventory.unrecognised
                 surveys = [scanner.survey(file, inventory.probes(), inventory.lengths(file)) for file in self.surveyed]
                 if not (records := upgraded(checkpoint.state.files, surveys, name_only=False)):
@@ -84,7 +84,7 @@ def test_random_file_events_store_each_row_once(tmp_path, monkeypatch):
                 source.step()
             job.root = source.root
             for crash in [True, False] if source.rng.random() < 0.3 else [False]:
-                job.run(format="csv", header=True, crash=crash)
+                job.run(format="csv", header=True, crash=crash, **BY_CONTENT)
             source.ingested()
             stored = sorted(
                 ({key: row[key] for key in ("id", "note")} for row in job.rows), key=lambda row: int(row["id"])
@@ -95,7 +95,7 @@ def test_random_file_events_store_each_row_once(tmp_path, monkeypatch):
 
 def test_the_rest_of_a_rotated_log_precedes_its_successor(job):
     job.run({"app.log": "one\n"})
-    assert job.run({"app.log.1": "one\ntwo\n", "app.log": "three\n"}) == ["two", "three"]
+    assert job.run({"app.log.1": "one\ntwo\n", "app.log": "three\n"}, **BY_CONTENT) == ["two", "three"]
     assert [row[LINE] for row in job.rows] == [1, 2, 1]
     assert not job.found.warnings
 
@@ -126,34 +126,10 @@ def test_a_file_that_is_being_written_waits(job, format, start, rest, rows):
     assert job.run({"f": start + rest}, format) == rows
 
 
-def test_an_edited_file_is_reported_and_a_replaced_one_stored(job):
-    job.run({"f": "a\nb\nc\nd\n"})
-    for _ in range(2):
-        assert job.run({"f": "edited\nb\nc\nd\ne\n"} if not job.found.changed else {}) == []
-        assert job.found.changed == [f"{job.root}/in/f"]
-    assert job.run({"f": "a\nx\ny\n"}) == ["a", "x", "y"]
-
-
 def test_an_extended_json_array_is_not_stored_again(job):
     job.run({"f": '[{"a":1}]'}, "json")
-    assert (job.run({"f": '[{"a":1},{"a":2}]'}, "json"), len(job.found.changed)) == ([], 1)
-
-
-def test_copies_are_reported_and_stored_on_request(job):
-    assert job.run({"a": "x\n", "b": "x\n"}) == ["x", "x"]
-    assert "both are stored" in job.found.warnings[0]
-    assert job.run({"a": "x\ny\n", "c": "x\n", "day=2/a": "x\n"}) == ["y", "x"]
-    for _ in range(2):
-        assert "skipCopies=false" in job.found.skipped[f"{job.root}/in/c"]
-        assert job.run() == []
-    assert job.run(skipCopies=False) == ["x"]
-    assert (job.run(), job.found.skipped) == ([], {})
-
-
-def test_an_earlier_version_is_not_stored_again(job):
-    job.run({"f": "a\n"})
-    job.run({"f": "a\nb\nc\nd\ne\nf\n"})
-    assert job.run({"f": "a\n"}) == []
+    with pytest.raises(JobError, match="f has changed"):
+        job.run({"f": '[{"a":1},{"a":2}]'}, "json")
 
 
 def test_a_file_that_is_replaced_after_its_survey_is_refused(job):
@@ -181,6 +157,8 @@ def test_a_checkpoint_of_the_first_format_learns_the_content(job, sizes, folder)
     (job.root / "state/ingest").mkdir(parents=True)
     (job.root / "state/ingest/state.json").write_text(json.dumps(state))
     job.markers["job"] = Marker(0, "run", fingerprint="t")
-    assert job.run({"edited": "other\n", "new": "new\n"}) == ["new"]
-    assert job.found.changed == [f"{job.root}/in/edited"]
-    assert job.run({"kept": "kept\nmore\n", "app.log.1": "app.log\n", "app.log": "next\n"}) == ["more", "next"]
+    with pytest.raises(JobError, match="edited has changed"):
+        job.run({"edited": "other\n", "new": "new\n"})
+    assert job.run(changedFiles="skip") == ["new"]
+    assert job.run({"kept": "kept\nmore\n"}) == ["more"]
+    assert job.run({"app.log.1": "app.log\n"}, skipCopies=True) == []

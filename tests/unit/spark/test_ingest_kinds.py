@@ -19,7 +19,6 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from bookkeeper.spark.errors import JobError, OptionError
-from bookkeeper.spark.jobs.ingest import CHOOSE_KIND
 from bookkeeper.spark.jobs.ingestion import frames, scanning, survey
 from bookkeeper.spark.jobs.ingestion.deliveries import Deliveries
 from bookkeeper.spark.jobs.ingestion.scanning import Scanner
@@ -29,6 +28,7 @@ from tests.support.scale import scaled
 
 TRACE = "".join(f"\tat Worker.step{number}\n" for number in range(6))
 KINDS = ["auto", "logs", "deliveries", "cumulative"]
+ROTATING = [{"fileKind": "logs"}, {"fileIdentity": "content", "changedFiles": "store"}]
 growing = pytest.mark.parametrize("kind", ["auto", "logs"])
 
 
@@ -62,17 +62,6 @@ def checkpoint_files(folder):
 
 
 # --- the option ---
-
-
-def test_the_option_is_recommended_until_it_is_set(folder):
-    folder.run({"a": "1\n"})
-    assert folder.report.notices == [CHOOSE_KIND]
-    folder.run({"b": "2\n"})
-    assert folder.report.notices == []
-    folder.run({"b": "3\n"})
-    assert CHOOSE_KIND in folder.report.notices
-    folder.run({"b": "44\n"}, fileKind="auto")
-    assert CHOOSE_KIND not in folder.report.notices
 
 
 def test_the_checkpoint_keeps_the_kind_in_a_format_that_older_releases_refuse(folder):
@@ -114,7 +103,7 @@ def test_a_kind_continues_a_checkpoint_that_had_none(folder, kind):
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_moved_source_is_not_stored_again(folder, kind):
     folder.run({"app.log.1": text(0, 5), "app.log": text(5, 10)}, fileKind=kind)
-    copy = shutil.copy2 if kind == "deliveries" else shutil.copy  # a delivery with a new path and time is new
+    copy = shutil.copy2 if kind in ("auto", "deliveries") else shutil.copy  # with a new path and time, it may be new
     folder.source = shutil.copytree(folder.source, folder.source.with_name("moved"), copy_function=copy)
     folder.run()
     assert (folder.run(), folder.rows) == ("", rows(0, 10))
@@ -136,9 +125,8 @@ def test_a_rule_that_loses_rows_in_silence_stops_the_run(folder, monkeypatch, lo
 # --- with and without the option ---
 
 
-@growing
-def test_a_log_that_repeats_the_last_lines_of_its_predecessor_is_read(folder, kind):
-    run = partial(folder.run, pattern="app.log", fileKind=kind)
+def test_a_log_that_repeats_the_last_lines_of_its_predecessor_is_read(folder, logs):
+    run = partial(logs, pattern="app.log")
     run({"app.log": text(0, 50) + TRACE})
     folder.rename("app.log", "app-2025-03-01.log")
     run({"app.log": text(50, 52) + TRACE + text(52, 60)})
@@ -147,11 +135,12 @@ def test_a_log_that_repeats_the_last_lines_of_its_predecessor_is_read(folder, ki
 
 
 @pytest.mark.parametrize("rotated", ["app.log.1", "app.log-20250301", "app-2025-03-01.log"])
-@pytest.mark.parametrize("successor", ["", text(10, 12)])
-def test_without_a_kind_a_rotation_with_unread_lines_is_reported(folder, rotated, successor):
-    folder.run({"app.log": text(0, 5)}, pattern="app.log")
-    notices = folder.run({rotated: text(0, 10), "app.log": successor}, pattern="app.log")
-    assert f"skipped {rotated}: a rotation of app.log outside the source" in notices
+@pytest.mark.parametrize("pattern", ["", "app.log"])
+def test_without_a_kind_a_rotation_stops_the_run_until_the_kind_is_set(folder, logs, rotated, pattern):
+    folder.run({"app.log": text(0, 5)}, pattern=pattern)
+    assert "fileKind=logs" in folder.stop({rotated: text(0, 10), "app.log": text(10, 12)}, pattern=pattern)
+    logs(pattern=pattern)
+    assert folder.rows == rows(0, 12)
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -199,13 +188,12 @@ def test_leading_zeros_are_skipped_and_reported(folder, monkeypatch, kind, pack,
     assert folder.rows == rows(0, 9)
 
 
-@growing
+@pytest.mark.parametrize("reading", ROTATING)
 @pytest.mark.parametrize(("codec", "suffix"), [("zstd", "zst"), ("lz4", "lz4"), ("gzip", "gz")])
-def test_a_compressed_rotation_stores_only_its_new_lines(folder, kind, codec, suffix):
-    folder.run({"app.log": text(0, 50)}, fileKind=kind)
-    folder.run(
-        {f"app.log.1.{suffix}": packed(codec, text(0, 52)) + packed(codec, text(52, 55)), "app.log": text(55, 60)}
-    )
+def test_a_compressed_rotation_stores_only_its_new_lines(folder, reading, codec, suffix):
+    folder.run({"app.log": text(0, 50)}, **reading)
+    archive = packed(codec, text(0, 52)) + packed(codec, text(52, 55))
+    folder.run({f"app.log.1.{suffix}": archive, "app.log": text(55, 60)}, **reading)
     assert folder.rows == rows(0, 60)
 
 
@@ -215,8 +203,8 @@ def test_truncated_compression_is_refused(folder, codec):
         folder.run({"a": packed(codec, text(0, 500))[:-9]})
 
 
-@growing
-def test_digests_of_format_3_that_covered_zeros_or_compressed_bytes_are_recognised(folder, kind):
+@pytest.mark.parametrize("reading", ROTATING)
+def test_digests_of_format_3_that_covered_zeros_or_compressed_bytes_are_recognised(folder, reading):
     files = {"app.log.1.zst": packed("zstd", text(0, 5)), "app.log": bytes(30) + text(5, 10).encode()}
     folder.run(files)
     for path, state in checkpoint_files(folder).items():
@@ -227,7 +215,7 @@ def test_digests_of_format_3_that_covered_zeros_or_compressed_bytes_are_recognis
             del record[13:]
         path.write_text(json.dumps({key: value for key, value in state.items() if key != "kind"} | {"format": 3}))
     folder.rename("app.log.1.zst", "app.log.2.zst")
-    folder.run({"app.log.1": files["app.log"] + text(10, 12).encode(), "app.log": text(12, 15)}, fileKind=kind)
+    folder.run({"app.log.1": files["app.log"] + text(10, 12).encode(), "app.log": text(12, 15)}, **reading)
     assert folder.rows == rows(0, 15)
     assert 4 in {each["format"] for each in checkpoint_files(folder).values()}
 
@@ -385,8 +373,19 @@ def test_a_rotation_that_equals_its_untouched_log_waits_for_the_next_line(folder
     folder.write({"app.log": "started\n"}, age=100)
     folder.write({"app.log.1": "started\n"}, age=50)
     assert ("app.log.1: it is a copy of app.log" in logs(), folder.rows) == (True, ["started"])
-    logs({"app.log": "started\nevent\n"})
+    assert "skipCopies=false" in folder.stop({"app.log": "started\nevent\n"})
+    logs(skipCopies="false")
     assert folder.rows == ["started", "started", "event"]
+
+
+def test_skip_copies_false_waits_for_the_truncation_of_a_log_that_was_just_copied(folder, logs):
+    folder.write({"app.log": text(0, 200)}, age=100)
+    logs()
+    folder.write({"app.log.1": text(0, 200)}, age=1)
+    logs({"app.log": text(0, 210)}, skipCopies="false")
+    folder.write({"app.log.1": text(0, 210)})
+    logs({"app.log": text(210, 220)}, skipCopies="false")
+    assert folder.rows == rows(0, 220)
 
 
 def move_to_another_disk(folder):
@@ -416,8 +415,8 @@ def test_a_known_copy_stays_one_after_its_directory_is_moved(folder, logs, name,
 
 @pytest.mark.parametrize("name", ["app.log.1", "app.log.1.gz"])
 @pytest.mark.parametrize("stored_before", [False, True])
-@pytest.mark.parametrize("option", [{}, {"skipCopies": "true"}])
-def test_an_unknown_copy_that_was_moved_is_reported_or_skipped(folder, logs, name, stored_before, option):
+@pytest.mark.parametrize("skip", [False, True])
+def test_an_unknown_copy_that_was_moved_needs_a_choice(folder, logs, name, stored_before, skip):
     if not has_birth_times(folder.source):
         pytest.skip("the file system has no birth times")
     folder.write({"app.log": text(0, 200)}, age=100)
@@ -425,8 +424,9 @@ def test_an_unknown_copy_that_was_moved_is_reported_or_skipped(folder, logs, nam
         logs()
     write_copy(folder, name, text(0, 200))
     move_to_another_disk(folder)
-    assert ("set skipCopies=true" in logs({"app.log": text(0, 300)}, **option)) == (not option)
-    assert folder.rows == ([] if option else rows(0, 200)) + rows(0, 300)
+    assert "set skipCopies=true" in folder.stop({"app.log": text(0, 300)}, fileKind="logs")
+    logs(skipCopies=skip)
+    assert folder.rows == ([] if skip else rows(0, 200)) + rows(0, 300)
 
 
 def test_the_birth_of_a_mirrored_log_says_nothing_after_it_has_grown_in_place(folder, logs):
@@ -447,12 +447,13 @@ def test_lines_between_the_copy_and_the_truncation_are_stored_once(folder, logs)
     assert folder.rows == rows(0, 230)
 
 
-@pytest.mark.parametrize(("option", "stored"), [({}, rows(0, 5) + rows(0, 8)), ({"skipCopies": "true"}, rows(0, 8))])
-def test_a_short_log_that_starts_with_its_rotation_is_new_unless_rotation_only_copies(folder, logs, option, stored):
+@pytest.mark.parametrize(("skip", "stored"), [(False, rows(0, 5) + rows(0, 8)), (True, rows(0, 8))])
+def test_a_short_log_that_starts_with_its_rotation_needs_a_choice(folder, logs, skip, stored):
     folder.write({"app.log": text(0, 5)}, age=100)
     logs()
     folder.write({"app.log.1": text(0, 5)}, age=50)
-    assert ("set skipCopies=true" in logs({"app.log": text(0, 8)}, **option)) == (not option)
+    assert "set skipCopies=true" in folder.stop({"app.log": text(0, 8)})
+    logs(skipCopies=skip)
     assert folder.rows == stored
 
 
@@ -521,12 +522,13 @@ def test_every_new_path_is_a_new_delivery(folder):
     assert folder.rows == ["tea", "tea", "tea", "cake", "tea", "tea"]
 
 
-def test_a_delivery_that_changes_is_reported(folder):
+def test_a_delivery_that_changes_stops_the_run(folder):
     folder.write({"a": text(0, 5)}, age=100)
     folder.run(fileKind="deliveries")
-    assert "a was delivered again" in folder.run({"a": text(0, 5)})
+    assert "a was written again" in folder.run({"a": text(0, 5)})
     assert "a was stored before it was complete" in folder.run({"a": text(0, 8)})
-    assert "a has changed" in folder.run({"a": text(8, 10)})
+    assert "a has changed" in folder.stop({"a": text(8, 10)})
+    assert "a has changed" in folder.run(changedFiles="skip")
     assert ("a has changed" in folder.run(), folder.rows) == (True, rows(0, 8))
     folder.run(changedFiles="store")
     assert (folder.run(), folder.rows) == ("", rows(0, 10))
@@ -540,6 +542,26 @@ def test_a_delivery_waits_until_it_has_settled_and_cleaning_frees_its_path(folde
     assert (folder.rows, folder.names) == (rows(0, 8), [])
 
 
+@pytest.mark.parametrize("kind", ["auto", "deliveries"])
+@pytest.mark.parametrize("reuse", [{"cleanSource": "delete"}, {"changedFiles": "store"}])
+@pytest.mark.parametrize(("skip", "count"), [(False, 2), (True, 1)])
+def test_the_same_content_under_a_name_that_is_used_again_needs_a_choice(folder, kind, reuse, skip, count):
+    folder.write({"sales": "tea\n"}, age=200)
+    folder.run(fileKind=kind, **reuse)
+    folder.write({"sales": "tea\n"}, age=100)
+    assert "skipCopies=false to store it" in folder.stop(**reuse)
+    assert folder.names == ["sales"]
+    folder.run(skipCopies=skip, **reuse)
+    assert (folder.run(**reuse), folder.rows) == ("", ["tea"] * count)
+
+
+@pytest.mark.parametrize("kind", ["auto", "deliveries"])
+def test_a_file_that_had_only_its_header_is_read_once_it_has_rows(folder, kind):
+    for content in "item\n", "item\ntea\n":
+        assert folder.run({"sales": content}, format="csv", header="true", fileKind=kind) == ""
+    assert folder.rows == ["tea"]
+
+
 # --- cumulative exports ---
 
 
@@ -548,10 +570,11 @@ def export(count, first="9.99"):
 
 
 @pytest.mark.parametrize("names", [["p.csv"] * 3, ["jan.csv", "feb.csv", "mar.csv"]])
-def test_a_correction_is_reported_until_it_is_accepted(folder, names):
+def test_a_correction_stops_the_run_until_it_is_accepted(folder, names):
     run = partial(folder.run, format="csv", header="true", fileKind="cumulative")
     run({names[0]: export(40)})
-    assert "changedFiles=accept" in run({names[1]: export(45, "9.90")})
+    assert "changedFiles=accept" in folder.stop({names[1]: export(45, "9.90")}, format="csv", header="true")
+    assert "has changed" in run(changedFiles="skip")
     assert "lacks 1 stored rows" in run(changedFiles="accept")
     assert run({names[2]: export(50, "9.90")}) == ""
     lines = export(50).splitlines()
@@ -562,9 +585,9 @@ def test_a_correction_is_reported_until_it_is_accepted(folder, names):
 def test_a_file_that_was_reported_as_changed_without_a_kind_can_be_continued(folder):
     run = partial(folder.run, format="csv", header="true")
     run({"p.csv": export(40)})
-    assert "p.csv has changed" in run({"p.csv": export(45, "9.90")})
-    assert "p.csv has changed" in run(fileKind="cumulative")
-    assert "first 40 rows count as stored" in run(changedFiles="accept")
+    assert "p.csv has changed" in run({"p.csv": export(45, "9.90")}, changedFiles="skip")
+    assert "changedFiles=accept" in folder.stop(format="csv", header="true", fileKind="cumulative")
+    assert "first 40 rows count as stored" in run(fileKind="cumulative", changedFiles="accept")
     run({"p.csv": export(50, "9.90")})
     assert folder.rows == export(50).splitlines()[1:]
 

@@ -102,7 +102,13 @@ def run_history(root, seed, jvm, monkeypatch):
         if rng.random() < 0.2:
             with suppress(JobError):
                 folder.run(fail=rng.choice([True, "after storing"]), **options)
-        folder.run(**options)
+        try:
+            folder.run(**options)
+        except JobError as error:
+            if "set skipCopies=true if rotation only copies" not in str(error):
+                raise
+            assert not (births and all(each.only_renames for each in writers)), "a renamed log is in doubt"
+            folder.run(skipCopies="false", settleTime="0", **options)  # a writer that only copies has the option
         notices, folder.logged = "\n".join(folder.logged).replace(str(folder.source), ""), []
         assert not folder.report.changed
         for writer, oracle in zip(writers, oracles, strict=True):
@@ -163,7 +169,7 @@ def test_a_log_that_is_rotated_by_copying_is_stored_once_although_it_is_moved(tm
 
 
 @pytest.mark.parametrize("seed", range(scaled(8, 200)))
-def test_each_repeat_after_a_move_is_reported_and_the_advice_ends_them(tmp_path, monkeypatch, seed):
+def test_a_run_stops_before_a_repeat_after_a_move_and_its_advice_continues(tmp_path, monkeypatch, seed):
     skip_syncs(monkeypatch)
     rng, folder = random.Random(seed), Folder(tmp_path)
     writer, options, read = copied_log(folder, rng), dict(rng.choice(SOURCES)), 0
@@ -173,12 +179,15 @@ def test_each_repeat_after_a_move_is_reported_and_the_advice_ends_them(tmp_path,
                 writer.move()
             if rng.random() < 0.4:
                 folder.rows, new, read = [], writer.files[0][read:], len(writer.files[0])
-                notices = folder.run(fileKind="logs", settle=3600, **options)
+                try:
+                    folder.run(fileKind="logs", settle=3600, **options)
+                except JobError as error:
+                    if "set skipCopies=true" not in str(error):
+                        raise
+                    options["skipCopies"] = "true"
+                    folder.run(fileKind="logs", settle=3600, **options)
                 writer.history.append(f"run {options}")
-                advised = "set skipCopies=true" in notices
-                assert set(new) <= set(folder.rows)
-                assert advised or folder.rows == new, f"{writer.history} {notices!r}"
-                options |= {"skipCopies": "true"} if advised and rng.random() < 0.5 else {}
+                assert folder.rows == new, writer.history
 
 
 @pytest.mark.long

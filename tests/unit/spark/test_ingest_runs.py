@@ -3,6 +3,7 @@
 import gzip
 import os
 import time
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -18,6 +19,11 @@ from tests.support.ingest_folder import Folder, rows, text
 @pytest.fixture
 def folder(tmp_path):
     return Folder(tmp_path)
+
+
+@pytest.fixture
+def by_content(folder):
+    return partial(folder.run, fileIdentity="content", changedFiles="store")
 
 
 @pytest.mark.parametrize("mode", ["delete", "archive"])
@@ -76,7 +82,7 @@ def test_other_content_with_the_stored_size_and_time_is_not_cleaned(folder):
     assert "a is kept" in folder.run(cleanSource="delete")
     assert folder.names == ["a"]
     os.utime(path, (before.st_mtime - 1,) * 2)
-    folder.run(cleanSource="delete")
+    folder.run(cleanSource="delete", changedFiles="store")
     assert (folder.rows, folder.names) == (list("123"), [])
 
 
@@ -84,78 +90,92 @@ def test_turning_cleaning_on_removes_only_what_is_stored(folder):
     folder.run({"kept": text(0, 5), "edited": text(5, 10), "old": text(10, 15), "excluded.x": text(15, 20)})
     (folder.source / "old").rename(folder.source / "renamed")
     files = {"copy": text(0, 5), "edited": "first\n" + text(5, 10)}
-    folder.run(files, cleanSource="delete", pathGlobFilter="*[!x]")
+    folder.run(files, cleanSource="delete", pathGlobFilter="*[!x]", skipCopies="true", changedFiles="skip")
     assert (sorted(folder.rows), folder.names) == (sorted(rows(0, 20)), ["copy", "edited", "excluded.x"])
 
 
-def test_a_copy_replaces_an_original_that_is_truncated_after_a_failed_batch(folder):
-    folder.run({"log": text(0, 100)})
+def test_a_copy_replaces_an_original_that_is_truncated_after_a_failed_batch(folder, by_content):
+    by_content({"log": text(0, 100)})
     with pytest.raises(JobError, match="batch failed"):
-        folder.run({"log": text(0, 200), "log.1": text(0, 200)}, fail=True)
-    folder.run({"log": text(200, 210)})
+        by_content({"log": text(0, 200), "log.1": text(0, 200)}, fail=True)
+    by_content({"log": text(200, 210)})
     assert folder.rows == rows(0, 210)
 
 
-def test_a_copy_replaces_an_original_whose_last_line_was_held_back(folder):
-    folder.run({"log": text(0, 10)})
-    assert "skipped log.1: " in folder.run(dict.fromkeys(["log", "log.1"], text(0, 20) + "row 20"))
-    folder.run({"log": text(21, 30)}, settleTime="0")
+def test_a_copy_replaces_an_original_whose_last_line_was_held_back(folder, by_content):
+    by_content({"log": text(0, 10)})
+    assert "skipped log.1: " in by_content(dict.fromkeys(["log", "log.1"], text(0, 20) + "row 20"))
+    by_content({"log": text(21, 30)}, settleTime="0")
     assert folder.rows == rows(0, 30)
 
 
-def test_a_copy_of_a_grown_file_is_never_stored(folder):
-    folder.run({"log": text(0, 10)})
+def test_a_copy_of_a_grown_file_is_never_stored(folder, by_content):
+    by_content({"log": text(0, 10)})
     for files in {"log": text(0, 20), "log.1": text(0, 20)}, {"log": text(0, 30)}, {}:
-        assert "skipped log.1: " in folder.run(files)
+        assert "skipped log.1: " in by_content(files)
     assert folder.rows == rows(0, 30)
 
 
 @pytest.mark.parametrize("pack", [bytes, gzip.compress])
 @pytest.mark.parametrize("length", [2, 40, 110])
-def test_a_backup_of_a_growing_file_is_skipped(folder, monkeypatch, pack, length):
+def test_a_backup_of_a_growing_file_is_skipped(folder, by_content, monkeypatch, pack, length):
     monkeypatch.setattr(scanning, "CHUNK_BYTES", 100)
-    folder.run({"log": text(0, 100)})
-    assert "skipped log.bak: " in folder.run({"log": text(0, 120), "log.bak": pack(text(0, length).encode())})
+    by_content({"log": text(0, 100)})
+    assert "skipped log.bak: " in by_content({"log": text(0, 120), "log.bak": pack(text(0, length).encode())})
     (folder.source / "log").unlink()
-    assert "skipped log.bak: " in folder.run()
+    assert "skipped log.bak: " in by_content()
     assert folder.rows == rows(0, 120)
 
 
 @pytest.mark.parametrize("settle", [0, 3600])
-def test_a_copy_in_progress_is_skipped(folder, settle):
-    folder.run({"log": text(0, 100)}, settle=settle)
+def test_a_copy_in_progress_is_skipped(folder, by_content, settle):
+    by_content({"log": text(0, 100)}, settle=settle)
     for part in text(0, 40) + "ro", text(0, 40) + "ro", text(0, 70):
-        assert "skipped log.1: " in folder.run({"log.1": part}, settle=settle)
-    folder.run({"log.1": text(0, 100), "log": text(100, 110)}, settle=settle)
+        assert "skipped log.1: " in by_content({"log.1": part}, settle=settle)
+    by_content({"log.1": text(0, 100), "log": text(100, 110)}, settle=settle)
     assert folder.rows == rows(0, 110)
 
 
-def test_a_backup_replaces_an_original_that_is_truncated_after_a_failed_batch(folder):
-    folder.run({"log": text(0, 100)})
+def test_a_backup_replaces_an_original_that_is_truncated_after_a_failed_batch(folder, by_content):
+    by_content({"log": text(0, 100)})
     with pytest.raises(JobError, match="batch failed"):
-        folder.run({"log": text(0, 120), "log.bak": text(0, 110)}, fail=True)
-    folder.run({"log": text(120, 130)})
+        by_content({"log": text(0, 120), "log.bak": text(0, 110)}, fail=True)
+    by_content({"log": text(120, 130)})
     assert folder.rows == rows(0, 110) + rows(120, 130)
 
 
 def test_a_file_that_only_began_like_another_is_stored_in_full(folder):
     folder.run({"a": text(0, 10)})
-    assert "skipped b: " in folder.run({"b": text(0, 3)})
-    assert "b begins like a" in folder.run({"b": text(0, 3) + text(10, 20)}, settle=3600)
+    assert "skipped b: it may still be written to" in folder.run({"b": text(0, 3)}, settle=3600)
+    assert folder.run({"b": text(0, 3) + text(10, 20)}, settle=3600) == ""
     assert folder.rows == rows(0, 10) + rows(0, 3) + rows(10, 20)
 
 
-def test_a_partial_copy_is_stored_on_request(folder):
+def test_a_skipped_partial_copy_is_stored_on_request(folder):
     folder.run({"a": text(0, 10)})
-    folder.run({"b": text(0, 5)})
+    folder.run({"b": text(0, 5)}, skipCopies="true")
     assert folder.run(skipCopies="false") == ""
     assert folder.rows == rows(0, 10) + rows(0, 5)
 
 
-def test_a_partial_copy_that_cannot_be_compared_is_reported(folder):
-    assert "b begins like a" in folder.run({"a": text(0, 10), "b": text(0, 8)}, cleanSource="delete")
-    assert "c begins like b" in folder.run({"c": text(0, 6)})
-    assert len(folder.rows) == 24
+@pytest.mark.parametrize("kind", ["auto", "logs", "deliveries", "cumulative"])
+def test_the_last_line_of_an_open_file_waits_however_long_its_writer_pauses(folder, kind):
+    with (path := folder.source / "log").open("w") as writer:
+        if writers.has_writer(str(path)) is None:
+            pytest.skip("this file system has no leases")
+        print("one\ntw", end="", file=writer, flush=True)
+        os.utime(path, (1e9, 1e9))
+        assert "may still be written to" in folder.run(fileKind=kind)
+        writer.write("o\n")
+    folder.run()
+    assert folder.rows == ["one", "two"]
+
+
+def test_the_last_line_of_a_new_log_waits_if_its_writers_are_unknown(folder, monkeypatch):
+    monkeypatch.setattr(writers, "LOCAL_FILE_SYSTEMS", ())
+    folder.run({"log": "one\ntw"}, fileKind="logs")
+    folder.run({"log": "one\ntwo\n"})
+    assert folder.rows == ["one", "two"]
 
 
 def test_an_open_file_is_not_cleaned_however_long_its_writer_pauses(folder):

@@ -45,7 +45,6 @@ from .ingestion.columns import Types
 from .ingestion.cumulative import CumulativeExports
 from .ingestion.deliveries import Deliveries
 from .ingestion.frames import FileFrames, native_reasons, survey_files
-from .ingestion.identity import Inventory
 from .ingestion.listing import UPLOADING, Listing, SourceFile, require_existing
 from .ingestion.logs import Logs
 from .ingestion.matching import FileColumns, Matcher
@@ -55,7 +54,8 @@ from .ingestion.rotation import natural_key
 from .ingestion.rule import Classification, Delivery, FileRecord, FileState, Rule, upgraded
 from .ingestion.scanning import CHANGED, PROBLEM, Scanner
 from .ingestion.schema_change import SchemaChange
-from .ingestion.writers import has_writer
+from .ingestion.unstated import UnstatedFiles
+from .ingestion.writers import is_open
 from .running import JobProgress, OnProgress, dataframe_job, spark_errors
 
 log = logging.getLogger(__name__)
@@ -67,10 +67,6 @@ GROWN_SETTLE_SECONDS = 60.0
 """How long the unterminated last line of a growing file is held back, and a file with unknown writers is kept."""
 LISTINGS = 5
 """How often a run lists logs that are rotated while it examines them."""
-CHOOSE_KIND = (
-    "fileKind is not set, so ingest guesses which file is which; set it to logs, deliveries or cumulative, or to auto "
-    "to keep guessing"
-)
 
 
 @dataclass(frozen=True)
@@ -131,7 +127,7 @@ class IngestReport:
     skipped: Mapping[str, str] = field(default_factory=dict)
     """The reason for each file, directory or table that was left out."""
     changed: Sequence[str] = ()
-    """Files that were edited, not just extended, after they were ingested. They were not read again."""
+    """Files that were edited after they were ingested, and that `changedFiles=skip` has left out."""
     warnings: Sequence[str] = ()
     schema_changes: Sequence[str] = ()
     """Each column that the run added to an existing typed stream, or widened."""
@@ -257,7 +253,7 @@ class Run:
         self._sink = SinkOptions.parse(self._writing, streaming=True)
         self._declared = self._parse_schema()
         self._frames: FileFrames | None = None
-        self._found, self._advice = Classification(), list[str]()
+        self._found = Classification()
         self._stored = next(map(self._schema, self._streams(plan.stream)), None)
         self._stored_columns = pa.schema([]) if self._stored is None else arrow_schema(self._stored)
         # A JDBC driver's options are not ours to validate.
@@ -331,7 +327,7 @@ class Run:
             seconds=time.monotonic() - self._started,
             files=report.files + files,
             dead_letters=report.dead_letters + bad,
-            warnings=[*self._found.warnings, *(self._frames.warnings if self._frames else ()), *self._advice],
+            warnings=[*self._found.warnings, *(self._frames.warnings if self._frames else ())],
             schema_changes=list(dict.fromkeys([*report.schema_changes, *change.descriptions])),
         )
 
@@ -401,13 +397,11 @@ class Run:
 
     def _may_be_open(self, file: SourceFile) -> bool:
         """Return whether a writer may have a file open. If that is unknown, it counts as open until it has settled."""
-        if (location := locate(file.address)).is_s3:
-            return False
-        is_open = has_writer(location.plain_path) if location.is_local else None
-        if is_open is None and self._is_unsettled(file, True):
+        has_writer = is_open(file)
+        if has_writer is None and self._is_unsettled(file, True):
             self._quiet_at = max(self._quiet_at, file.modified / 1000 + GROWN_SETTLE_SECONDS + 1)
             return True
-        return bool(is_open)
+        return bool(has_writer)
 
     def _clean_leftovers(self, checkpoint: Checkpoint) -> None:
         """Apply the option `cleanSource` to files that earlier runs ingested but did not delete or archive.
@@ -491,7 +485,7 @@ class Run:
         """Apply the rule for the source's kind of files. Return a scanner for the new rows, and the result."""
         kind, options, scanner = self._kind(checkpoint), self._options, self._scanner(checkpoint.state.decisions)
         rules: dict[str, Callable[..., Rule]] = {
-            AUTO: Inventory,
+            AUTO: UnstatedFiles,
             LOGS: Logs,
             DELIVERIES: Deliveries,
             CUMULATIVE: partial(CumulativeExports, read_hashes=checkpoint.read_rows),
@@ -521,13 +515,6 @@ class Run:
                 self._listing = self._listing.again()
         return self._compare(checkpoint, checkpoint.state.files)
 
-    def _should_recommend_kind(self, checkpoint: Checkpoint, found: Classification) -> bool:
-        """Return whether to recommend `fileKind`: with a checkpoint's first rows, and whenever a guess mattered."""
-        options, state = self._options, checkpoint.state
-        chosen = options.file_kind or state.kind != AUTO or options.get("fileIdentity")
-        guessed = found.changed or found.warnings or (found.deliveries and not state.files)
-        return bool(guessed) and not chosen and options.format in ("text", "json", "csv")
-
     def _classify(self, checkpoint: Checkpoint) -> Scanner:
         """Find the source's rows that are not yet ingested, and return a scanner to read them.
 
@@ -535,7 +522,6 @@ class Run:
         """
         scanner, found = self._compare_between_rotations(checkpoint)
         listing, known, files, self._found = self._listing, checkpoint.state.files, self._rule.files, found
-        self._advice = [CHOOSE_KIND] if self._should_recommend_kind(checkpoint, found) else []
         found.warnings += self._hidden_topic() if found.deliveries else []
         stored, read = {each.name for each in known.values() if listing.skipped}, {file.name for file in files}
         excluded = {name: why for name, why in listing.skipped.items() if name not in read}
@@ -550,7 +536,7 @@ class Run:
             known_files=sum(file.name not in new and file.name not in reasons for file in files),
             skipped={name: reasons[name] for name in sorted(reasons, key=natural_key)},
             changed=found.changed,
-            warnings=[*found.warnings, *self._advice],
+            warnings=list(found.warnings),
         )
         for each in found.deliveries:
             if each.survey.error is not None:

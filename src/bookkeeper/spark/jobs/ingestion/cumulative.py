@@ -3,8 +3,8 @@
 The checkpoint keeps a hash of every row of an export's latest version. The next version has the same path, or else most
 of the same rows. Its rows without a stored hash are new, wherever they are in the file; equal rows are counted.
 
-A version that has new rows but lacks stored ones holds a correction. It is reported and not read, until
-`changedFiles=accept` stores its new and corrected rows.
+A version that has new rows but lacks stored ones holds a correction. It stops the run, until `changedFiles` says
+what to do: `accept` stores its new and corrected rows.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import numpy as np
 from ....streams.formats.buffers import Int64s
 from ...errors import JobError
 from .listing import Listing
-from .rule import INGESTED_STATES, UNSETTLED, Delivery, FileRecord, FileState, Rule, record_of
+from .rule import INGESTED_STATES, UNSETTLED, Delivery, FileRecord, FileState, Rule, partition_of, record_of
 from .scanning import Scanner
 from .survey import Survey
 
@@ -28,6 +28,14 @@ _HASH = np.dtype("<i8")
 _NOTHING = np.empty(0, _HASH)
 _ACCEPTED = "{} lacks {:,} stored rows, which stay in the stream; its {:,} new or corrected rows are stored"
 _SHORTER = "{} lacks {:,} stored rows of {} and has no new one, so nothing is stored"
+_CORRECTED = (
+    "{} has changed rows that are stored; set changedFiles=accept to store its new and corrected rows, "
+    "changedFiles=store to store all its rows, or changedFiles=skip to leave it out"
+)
+_NOT_COMPARABLE = (
+    "{} has changed, and none of its rows shows where the stored version ended; set changedFiles=store to store all "
+    "its rows, or changedFiles=skip to leave it out"
+)
 _UNCOMPARED = (
     "{}: its first {:,} rows count as stored, with any correction; they were stored without fileKind=cumulative"
 )
@@ -69,8 +77,8 @@ class CumulativeExports(Rule):
         for survey in surveys:
             file = survey.file
             ended = survey.complete is not None and survey.complete.end == survey.whole.end
-            grown = not ended and survey.complete is not None and bool(self._history(file))
-            if survey.active or self._is_unsettled(file, grown):
+            grown = survey.complete is not None and bool(self._history(file))
+            if self._is_busy(survey) or (not ended and self._may_be_unfinished(survey, grown)):
                 self._found.skipped[file.name] = UNSETTLED
             elif survey.error is not None:
                 raise JobError(survey.error)
@@ -82,7 +90,7 @@ class CumulativeExports(Rule):
         key, stored = self._predecessor(survey, rows, lines)
         if stored is None:
             if choice != "store":
-                self._found.changed.append(name)
+                self._leave_corrected(name)
                 return
             stored = _NOTHING
         new, lacking = np.flatnonzero(_surplus(rows, stored)), stored[_surplus(stored, rows)]
@@ -100,7 +108,14 @@ class CumulativeExports(Rule):
         elif choice == "store":
             self._succeed(key, survey, np.arange(len(rows)), rows, rows)
         else:
+            self._leave_corrected(name)
+
+    def _leave_corrected(self, name: str) -> None:
+        choice = self._scanner.options.changed_files
+        if choice == "skip":
             self._found.changed.append(name)
+        else:
+            self._stop(_NOT_COMPARABLE if choice == "accept" else _CORRECTED, name)
 
     def _succeed(self, old_key: str | None, survey: Survey, new: Int64s, rows: Int64s, kept: Int64s) -> None:
         """Store the rows `new` of a version, and make it the latest one, with the row hashes `kept`."""
@@ -127,7 +142,7 @@ class CumulativeExports(Rule):
         file, first = survey.file, (survey.whole.lines or [])[:1]
         if (history := self._history(file)) and history[-1] in self._latest:
             return history[-1], self._stored_rows(self._latest[history[-1]], survey, rows, lines)
-        alike = [key for key, each in self._latest.items() if _partition(each.path) == _partition(file.path)]
+        alike = [key for key, each in self._latest.items() if partition_of(each.path) == partition_of(file.path)]
 
         def likelihood(key: str) -> tuple[bool, int]:
             return list(self._latest[key].lines or ())[:1] == first, self._latest[key].modified
@@ -185,7 +200,3 @@ def _surplus(rows: Int64s, others: Int64s) -> np.typing.NDArray[np.bool_]:
     marked = np.empty(len(rows), np.bool_)
     marked[order] = occurrence >= np.searchsorted(others, ranked, "right") - np.searchsorted(others, ranked)
     return marked
-
-
-def _partition(path: str) -> list[str]:
-    return [part for part in path.split("/")[:-1] if "=" in part]

@@ -1,18 +1,17 @@
 """The rule for `fileKind=deliveries`: files that never change once complete. Every new path is new data.
 
 Content is compared only within a path. A file that is delivered again stores nothing, and one that was read before it
-was complete stores its remaining rows. Any other content at a stored path is reported, unless `cleanSource` has freed
-the path or `changedFiles=store` is set.
+was complete stores its remaining rows. Any other content at a stored path stops the run, unless `cleanSource` has
+freed the path or `changedFiles` says what to do.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from .rule import STORED_STATES, UNSETTLED, FileState, Rule, refreshed
+from .rule import STORED_STATES, UNSETTLED, FileState, Rule
 from .survey import Survey
 
-_AGAIN = "{} was delivered again with the stored content, and is not stored twice; if it is new, vary its name"
 _GREW = "{} was stored before it was complete, and its further rows follow; upload under a .tmp name, or set settleTime"
 
 
@@ -31,16 +30,16 @@ class Deliveries(Rule):
             old = self._checkpoint[history[-1]] if history else None
             grown = old is not None and old.digest in survey.resumes and old.state in STORED_STATES
             equal = history or self._moved.get((file.path, file.modified), [])  # the whole source may have been moved
-            if key := next((key for key in equal if self._checkpoint[key].digest == survey.whole.digest), None):
-                if self._checkpoint[key].modified != file.modified:
-                    self._warn(_AGAIN, file.name)
-                self._found.notes[key] = refreshed(self._checkpoint[key], survey)
-            elif survey.active or self._is_unsettled(file, False):
+            if key := next(
+                (key for key in reversed(equal) if self._checkpoint[key].digest == survey.whole.digest), None
+            ):
+                self._handle_repeat(key, survey)
+            elif self._is_busy(survey):
                 self._found.skipped[file.name] = UNSETTLED
             elif old is not None and grown and self._tails:
                 if self._deliver_rest(history[-1], old, survey):
                     self._warn(_GREW, file.name)
-            elif old is None or old.state == FileState.REMOVED or self._scanner.options.changed_files == "store":
+            elif old is None or self._is_replaceable(old):
                 self._deliver_whole(survey)
             else:
                 self._leave_changed(survey)

@@ -12,7 +12,8 @@ inodes, which are reused and change with each copy. So records are matched in or
 
 A record's file may have been deleted, and a successor may start with the same bytes. `_is_successor` refuses such a
 match if birth times or the other files show that. A copy or an archive has no such evidence, so a match that nothing
-proves is kept, as the far more common case, and named in the report.
+proves is kept, as the far more common case, and named in the report. A log that starts with all of its rotation
+stops the run, unless a fingerprint or `skipCopies` says whether rotation only copies it.
 
 A log's rotations are looked for in its directory and one level below, also outside the source's pattern.
 """
@@ -53,7 +54,10 @@ _GONE = (
     "{} was rotated or truncated, and its earlier file was not found, so lines written to it since the last run are "
     "missing; keep more rotations, run more often, or add their directory to the source"
 )
-_MAYBE_COPY = "{} starts with all of {} and is stored as the next log; if rotation only copies it, set skipCopies=true"
+_MAYBE_COPY = (
+    "{} starts with all of {}, so it may be the next log or the same one; set skipCopies=true if rotation only copies "
+    "the log, or skipCopies=false if it truncates or renames it"
+)
 _MAYBE_NEXT = (
     "{} starts with all {:,} bytes stored from {}, and counts as that file; if rotation had deleted that one, these "
     "bytes are new and were not stored, so keep more rotations. If it was only moved, nothing is missing"
@@ -64,6 +68,7 @@ _FOREIGN = "it is named like a rotation of {}, but does not come from it; add it
 
 class Logs(Rule):
     remembered = 10_000
+    _expects_growth = True
 
     def _prepare(self) -> None:
         records = self._checkpoint
@@ -261,7 +266,7 @@ class Logs(Rule):
         Raises `JobError` if that file has settled."""
         waiting: dict[str, str] = {}
         for survey in self._free.values():
-            if survey.error and not (survey.active or self._is_unsettled(survey.file, False)):
+            if survey.error and not self._is_busy(survey):
                 raise JobError(survey.error)
             waiting |= {self._log_of(survey.file.name): survey.file.name} if survey.error else {}
         for name in [name for name in self._free if self._log_of(name) in waiting]:
@@ -369,9 +374,12 @@ class Logs(Rule):
         if untouched or (not refilled and self._stays_a_copy(record_of(survey))):
             self._found.skipped[file.name] = _COPY.format(live.name)
             return True
+        if not refilled and self._has_fingerprint(record_of(survey)) and self._is_unsettled(file, True):
+            self._found.skipped[file.name] = UNSETTLED  # copytruncate may be about to truncate the log
+            return True
         recent = last is not None and file.modified >= last.modified
-        if recent and not refilled and live.name == log and self._scanner.options.get("skipCopies") is None:
-            self._warn(_MAYBE_COPY, live.name, file.name)
+        if recent and not refilled and live.name == log and self._scanner.options.skip_copies is None:
+            self._stop(_MAYBE_COPY, live.name, file.name)
         return False
 
     def _skip_if_moved_copy(self, survey: Survey, live: SourceFile) -> bool:
@@ -385,8 +393,8 @@ class Logs(Rule):
             self._moved.add(live.name)
             self._found.skipped[file.name] = _COPY.format(live.name)
             return True
-        if options.get("skipCopies") is None:
-            self._warn(_MAYBE_COPY, live.name, file.name)
+        if options.skip_copies is None:
+            self._stop(_MAYBE_COPY, live.name, file.name)
         return False
 
     def _record_copy(self, survey: Survey) -> None:
@@ -395,7 +403,8 @@ class Logs(Rule):
         name = log + IN_TRANSIT if log + IN_TRANSIT in self._source.files else log
         key, copy = self._matched.get(name) or self._ids[name], _copy_record(survey, log)
         stored = self._deliveries[key].known if key in self._deliveries else self._known.get(key)
-        if stored and copy.length <= stored.length and not survey.active:
+        undecided = survey.active or self._found.skipped[survey.file.name] == UNSETTLED
+        if stored and copy.length <= stored.length and not undecided:
             self._record_with(key, _copy_key(copy), copy)
 
     def _deliver(self, survey: Survey, *, closed: bool) -> None:
@@ -434,8 +443,8 @@ class Logs(Rule):
             if live and old.lines != [] and not any((old.head or "").startswith(head) for head in copied):
                 self._warn(_GONE, log)
             repeated = live and log in self._free and old.digest in self._free[log].resumes
-            if repeated and _is_long_and_varied(old) and self._scanner.options.get("skipCopies") is None:
-                self._warn(_MAYBE_COPY, log, "its earlier file")
+            if repeated and _is_long_and_varied(old) and self._scanner.options.skip_copies is None:
+                self._stop(_MAYBE_COPY, log, "its earlier file")
 
 
 class _LogFiles:

@@ -53,6 +53,7 @@ class ReaderOptions:
         self.skip_rows: int | None = number(given, "skipRows", None, least=0)
         self.file_kind = choice(given, "fileKind", FILE_KINDS) if "filekind" in given else None
         self.file_identity = choice(given, "fileIdentity", ("auto", "path", "content"))
+        self.skip_copies = flag(given, "skipCopies", False) if "skipcopies" in given else None
         self.changed_files = choice(given, "changedFiles", ("auto", "store", "skip", "accept"))
         self.clean_source = choice(given, "cleanSource", ("off", "delete", "archive"))
         if self.clean_source == "archive" and "sourcearchivedir" not in given:
@@ -76,7 +77,7 @@ class ReaderOptions:
         conflicts = {
             "fileIdentity": kind != AUTO and self.file_identity != "auto",
             "changedFiles": kind == LOGS and self.changed_files != "auto",
-            "skipCopies": kind in (DELIVERIES, CUMULATIVE) and "skipcopies" in self.given,
+            "skipCopies": kind == CUMULATIVE and self.skip_copies is not None,
             "fileNameOnly": kind in (LOGS, CUMULATIVE) and self.flag("fileNameOnly"),
             "latestFirst": kind in (LOGS, CUMULATIVE) and self.flag("latestFirst"),
             "wholetext": kind in (LOGS, CUMULATIVE) and self.flag("wholetext"),

@@ -1,8 +1,9 @@
 """What all rules for recognising source files share: the checkpoint's records, the result, and its final check.
 
-The option `fileKind` selects a rule: `logs`, `deliveries` or `cumulative`, or `identity` if it is not set. A rule
-compares the listing with the checkpoint and decides which rows are new. Whatever it decides, each byte of each file
-must be stored, proven to repeat stored data, or named in the report. `Rule.classify` asserts that before any write.
+The option `fileKind` selects a rule: `logs`, `deliveries` or `cumulative`, or `unstated` if it is not set. A rule
+compares the listing with the checkpoint and decides which rows are new, or stops the run where only the user can know.
+Whatever it decides, each byte of each file must be stored, proven to repeat stored data, or named in the report.
+`Rule.classify` asserts that before any write.
 """
 
 from __future__ import annotations
@@ -18,14 +19,25 @@ from posixpath import basename, dirname
 from typing import NamedTuple
 
 from ....streams.formats.buffers import Int64s
+from ...errors import JobError
 from .listing import Listing, SourceFile
 from .scanning import Scanner
-from .survey import AFTER_HOLE, BANNER_LINES, HEAD_DIGITS, Mark, Part, Prefix, Probes, Resume, Survey
+from .survey import AFTER_HOLE, Mark, Part, Prefix, Probes, Resume, Survey
+from .writers import is_open
 
 PROBES_PER_LINE, EARLIER_VERSIONS = 100, 8
 UNSETTLED = "it may still be written to"
 _TORN = "{}: line {} was stored before it was complete, and is now stored in full; settleTime holds such a line back"
 _HOLE = "{}: skipped {:,} zero bytes at its start, which truncation leaves if the writer does not append"
+_AGAIN = "{} was written again with the stored content, and is not stored twice; if it is new, vary its name"
+_AGAIN_OR_NEW = (
+    "{} has come again with the content that was stored from it, so it may be new or a copy; set skipCopies=false to "
+    "store it, or skipCopies=true to leave it out"
+)
+_EDITED = (
+    "{} has changed since it was stored; set changedFiles=store to store all its rows, changedFiles=skip to leave it "
+    "out, fileKind=logs if it is a rotated log, or fileKind=cumulative if it repeats the rows of its last version"
+)
 
 
 class FileState(StrEnum):
@@ -57,15 +69,11 @@ class FileRecord(NamedTuple):
     original: str = ""  # for a copy, the file that its content was stored from; for a log, its former name or its link
     head: str | None = None
     inode: int = 0
-    inherited: int = 0  # the length that counts as stored only because a file with another path had it
+    inherited: int = 0  # unused; the stored form of a record has its fields by position
     revised: bool = False  # format 3 would compute another digest for this file
     rows: str | None = None  # for a cumulative export, the name of its row hashes; empty once it has a successor
     partition: Sequence[Sequence[str | None]] = ()  # for a followed log
     born: int = 0  # for a log's file, its birth time if the file system has one
-
-    @property
-    def may_be_banner(self) -> bool:
-        return bool(self.lines) and self.head is not None and len(self.head) < BANNER_LINES * HEAD_DIGITS
 
 
 @dataclass(frozen=True)
@@ -119,6 +127,7 @@ class Rule(ABC):
     remembered = 100_000
     """How many files that no longer exist stay in the checkpoint, to recognise one that comes again."""
     _forgets_unlisted = True
+    _expects_growth = False
 
     def __init__(
         self, known: Mapping[str, FileRecord], listing: Listing, scanner: Scanner, is_unsettled: Callable[..., bool]
@@ -128,6 +137,7 @@ class Rule(ABC):
         self._name_only = scanner.options.flag("fileNameOnly")
         self._ids: dict[str, str] = defaultdict(lambda: uuid.uuid4().hex[:16])  # of new records, by name
         self._warnings: dict[str, list[str]] = defaultdict(list)
+        self._stops: list[str] = []
         self._deliveries: dict[str, Delivery] = {}
         self._proven: set[str] = set()  # the names of files that repeat stored rows by other evidence than a digest
         self._claimed: set[str] = set()  # the records that are matched to a file
@@ -145,14 +155,16 @@ class Rule(ABC):
 
     def lengths(self, file: SourceFile) -> list[int]:
         """Return the lengths of the stored files that `file` most likely continues, whatever its first line."""
-        history = (self._checkpoint[key] for key in self._history(file)[-PROBES_PER_LINE:])
-        return [length for each in history for length in (each.length, each.inherited)]
+        return [self._checkpoint[key].length for key in self._history(file)[-PROBES_PER_LINE:]]
 
     def classify(self, surveys: Sequence[Survey], *, tails: bool = True) -> Classification:
         """Return which rows of the source files must be ingested, in order. Pass `tails=False` if the reader can only
-        read whole files."""
+        read whole files. Raises `JobError` for a file on which only the user can decide."""
         found, self._tails, self._scanner = self._found, tails, self._scanner.with_dialect(surveys)
         self._decide(surveys)
+        if self._stops:
+            more = f" ({len(self._stops) - 1:,} more files need a choice too)" if self._stops[1:] else ""
+            raise JobError(self._stops[0] + more)
         found.deliveries = list(self._deliveries.values())
         found.changed.sort()
         if (found.deliveries or found.notes) and len(self._checkpoint) > self.remembered:
@@ -223,21 +235,45 @@ class Rule(ABC):
     def _by_place(self) -> dict[str, list[str]]:
         found: dict[str, list[str]] = defaultdict(list)
         for key, each in self._checkpoint.items():
-            if self._is_history(each):
+            if each.state in INGESTED_STATES:
                 found[self._place(each)].append(key)
         return found
 
-    def _is_history(self, known: FileRecord) -> bool:
-        return known.state in INGESTED_STATES
-
     def _place(self, file: SourceFile | FileRecord) -> str:
-        return self._path(file.name)
-
-    def _path(self, path: str) -> str:
-        return basename(path) if self._name_only else path
+        return basename(file.name) if self._name_only else file.name
 
     def _warn(self, notice: str, *values: object) -> None:
         self._warnings[notice].append(notice.format(*values))
+
+    def _stop(self, cause: str, *values: object) -> None:
+        """Fail the run once all files are examined, before it stores anything."""
+        self._stops.append(cause.format(*values))
+
+    def _is_busy(self, survey: Survey) -> bool:
+        return survey.active or self._is_unsettled(survey.file, False)
+
+    def _is_replaceable(self, old: FileRecord) -> bool:
+        """Return whether other content under the name of the stored file `old` is a new file."""
+        had_no_rows = old.lines == []
+        return had_no_rows or old.state == FileState.REMOVED or self._scanner.options.changed_files == "store"
+
+    def _handle_repeat(self, key: str, survey: Survey) -> None:
+        """Handle a file with the content that was stored under its name. It is the same file, unless the source uses
+        its names again for new data."""
+        old, file, options = self._checkpoint[key], survey.file, self._scanner.options
+        rewritten = old.modified != file.modified
+        declared_copy = options.skip_copies is True or options.file_identity == "content"
+        may_be_new = rewritten and not declared_copy and self._is_replaceable(old) and self._scanner.has_rows(survey)
+        if not may_be_new:
+            self._found.notes[key] = refreshed(old, survey)
+            if rewritten and not declared_copy:
+                self._warn(_AGAIN, file.name)
+        elif self._is_busy(survey):
+            self._found.skipped[file.name] = UNSETTLED
+        elif options.skip_copies is False:
+            self._deliver_whole(survey)
+        else:
+            self._stop(_AGAIN_OR_NEW, file.name)
 
     def _deliver_whole(self, survey: Survey, *, closed: bool = False) -> Delivery | None:
         """Store a new file from its start. `closed` says that nothing more will be written to it."""
@@ -254,7 +290,7 @@ class Rule(ABC):
         if prefix is None or prefix.end.offset <= old.length:
             return None
         earlier = [*old.earlier[:1], *[*old.earlier[1:], old.digest][1 - EARLIER_VERSIONS :]]
-        known = record_of(survey, prefix)._replace(earlier=earlier, inherited=old.inherited)
+        known = record_of(survey, prefix)._replace(earlier=earlier)
         if torn:
             self._warn(_TORN, known.name, resume.start.line)
         if prefix.end.offset > resume.start.offset:
@@ -264,7 +300,10 @@ class Rule(ABC):
         return known
 
     def _leave_changed(self, survey: Survey) -> None:
-        """Report a file as changed, and spare later runs its survey."""
+        """Stop at a changed file. With `changedFiles=skip`, report it instead, and checkpoint that choice."""
+        if self._scanner.options.changed_files != "skip":
+            self._stops.append(survey.error or _EDITED.format(survey.file.name))
+            return
         self._found.changed.append(survey.file.name)
         self._found.warnings += [survey.error] if survey.error else []
         if not survey.active and not survey.error:
@@ -275,11 +314,19 @@ class Rule(ABC):
         complete lines, or None if none can be ingested yet."""
         complete = survey.complete if self._tails and survey.error is None else None
         terminated = complete is not None and complete.end == survey.whole.end
-        if terminated or not (survey.active or (not closed and self._is_unsettled(survey.file, grown))):
+        if terminated or not (survey.active or (not closed and self._may_be_unfinished(survey, grown))):
             return survey.whole
         part = f" from line {complete.end.line}" if complete and complete.lines else ""
         self._found.skipped[survey.file.name + part] = UNSETTLED
         return complete if part else None
+
+    def _may_be_unfinished(self, survey: Survey, grown: bool) -> bool:
+        """Return whether the writer of a file that does not end with a line end may still add to it."""
+        by_default = self._scanner.options.settle_time is None and survey.complete is not None
+        has_writer = is_open(survey.file) if by_default else False
+        if has_writer is None:
+            return self._is_unsettled(survey.file, grown or self._expects_growth)
+        return has_writer or self._is_unsettled(survey.file, grown)
 
     def _record_with(self, owner: str, key: str, known: FileRecord) -> None:
         """Checkpoint a record once the rows of the record `owner` are stored."""
@@ -319,9 +366,13 @@ def record_of(survey: Survey, prefix: Prefix | None = None) -> FileRecord:
     return known._replace(head=head, inode=file.inode, born=file.born, revised=bool(survey.hole or survey.former))
 
 
+def partition_of(path: str) -> tuple[str, ...]:
+    return tuple(part for part in path.split("/")[:-1] if "=" in part)
+
+
 def refreshed(old: FileRecord, survey: Survey) -> FileRecord:
     """Return the record of a file that has the content of `old` under another name or time."""
-    now = record_of(survey)._replace(earlier=old.earlier, original=old.original, inherited=old.inherited)
+    now = record_of(survey)._replace(earlier=old.earlier, original=old.original)
     copy = FileState.FRAGMENT if old.lines == [] else old.state  # as format 2 marks one
     return now._replace(state=copy) if old.state in COPY_STATES else now
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Generator, Iterable, Iterator,
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, tzinfo
-from itertools import groupby, islice, starmap, tee
+from itertools import groupby, starmap, tee
 from typing import Any
 
 import google_crc32c
@@ -46,7 +46,7 @@ from .json_rows import JsonLayout, JsonRow, Number, json_layout, json_rows, json
 from .listing import SourceFile, is_number
 from .matching import positional_names
 from .reader_options import ReaderOptions
-from .survey import CUT_BYTES, LineSurvey, Mark, Part, Probes, Survey, line_checksums, whole_content
+from .survey import CUT_BYTES, LineSurvey, Mark, Part, Probes, Survey, whole_content
 
 FILE, LINE, TEXT, PROBLEM = "__ingest_file", "__ingest_line", "__ingest_text", "__ingest_problem"
 ORIGIN = pa.schema({FILE: pa.string(), LINE: pa.int64(), TEXT: pa.binary(), PROBLEM: pa.string()})
@@ -54,7 +54,7 @@ CHUNK_BYTES = 1 << 20
 BATCH_ROWS, BATCH_BYTES, BATCH_CELLS = 4096, 1 << 20, 1 << 20
 HADOOP_CODECS = (".deflate", ".lz4", ".snappy", ".zst", ".zstd")
 _ARROW_CODECS = {b"\x28\xb5\x2f\xfd": "zstd", b"\x04\x22\x4d\x18": "lz4"}
-DELIMITER_FILES, COMPARED_LINES = 20, 100_000
+DELIMITER_FILES = 20
 CHANGED = "changed during the ingest; run it again when the file is complete"
 
 Warn = Callable[[str], None]
@@ -203,19 +203,13 @@ class Scanner:
                 each.whole, each.complete, each.resumes = each.whole._replace(lines=None), None, {}
         return decided
 
-    def has_most_lines(self, file: SourceFile, other: SourceFile, least: int) -> bool:
-        """Return whether `file` looks like an edited version of `other`: it contains over half of the distinct lines of
-        `other`, and no fewer than `least` of them, not counting a header."""
-        with suppress(JobError):  # the other file may be outside the source, and unreadable
-            wanted = set(islice(self.line_checksums(other), COMPARED_LINES))
-            kept = len(wanted.intersection(self.line_checksums(file)))
-            return kept >= least + self.options.flag("header") and 2 * kept > len(wanted)
-        return False
-
-    def line_checksums(self, file: SourceFile) -> Iterator[int]:
-        with opened(file) as stream:
-            for block in blocks(self._decode(stream, file), self.options.line_separator):
-                yield from line_checksums(block, self.options.line_separator)
+    def has_rows(self, survey: Survey) -> bool:
+        """Return False if a file is known to have no rows, such as a header alone or an empty JSON array."""
+        if survey.whole.lines is not None:
+            return bool(survey.whole.lines)
+        if isinstance(survey.layout, JsonLayout):
+            return any(texts for _, texts in self.row_texts(survey.undivided()))
+        return self.options.format != "parquet" or survey.whole.end.line > 1 or bool(self.options.spark_only())
 
     def row_texts(self, part: Part) -> Iterator[tuple[Sequence[int] | Int64s, list[bytes]]]:
         """Yield the line numbers and texts of the rows in a part of a file, in batches, as `scan` will count them."""

@@ -12,7 +12,18 @@ import signal
 import sys
 from pathlib import Path
 
+from ...files import locate
+from .listing import SourceFile
+
 LOCAL_FILE_SYSTEMS = ("ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "tmpfs", "overlay")
+
+
+def is_open(file: SourceFile) -> bool | None:
+    """Return whether a source file is open for writing, or None if that is unknown. S3's objects have no writers."""
+    location = locate(file.address)
+    if location.is_s3:
+        return False
+    return has_writer(location.plain_path) if location.is_local else None
 
 
 def has_writer(path: str) -> bool | None:
