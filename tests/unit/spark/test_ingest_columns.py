@@ -127,6 +127,7 @@ def test_blocks_and_parts_give_the_rows_of_the_csv_module(tmp_path, monkeypatch)
     def rows(chunk, split):
         monkeypatch.setattr(scanning, "CHUNK_BYTES", chunk)
         monkeypatch.setattr(survey, "CUT_BYTES", chunk)
+        monkeypatch.setattr(survey, "TAIL_BYTES", 0)
         monkeypatch.setattr(csv_blocks, "split", split)
         try:
             return [row for batch in Scanner(options).batches(file, schema, id) for row in batch.to_pylist()]

@@ -115,7 +115,7 @@ def test_csv_layouts_give_the_same_rows(read, text, delimiter):
         ("a;b\n1;2\n", {"sep": ","}, [{"a;b": "1;2"}]),
         ("tags\na|b|c\na|b|c\n", {"skipRows": 0}, [{"tags": "a|b|c"}] * 2),
         ("Sales, May\na;b\n" + "x;1,5\n" * 20, {}, [{"a": "x", "b": "1,5"}] * 20),
-        (",v\nx,y\nz,1\n", {}, [{"_c0": "x", "v": "y"}, {"_c0": "z", "v": "1"}]),
+        (",v\nx,y\nz,1\n", {"unitsRow": "keep"}, [{"_c0": "x", "v": "y"}, {"_c0": "z", "v": "1"}]),
         (",v\n0,x\n", {}, [{"_c0": "0", "v": "x"}]),
         ("#,a,a\n#1,2,3\n", {}, [{"#": "#1", "a1": "2", "a2": "3"}]),
         ('a,b\n"say \\"x\\",\n\\"y",\\\\host\n', {}, [{"a": 'say "x",\n"y', "b": "\\\\host"}]),
@@ -184,13 +184,22 @@ def test_refusals_name_file_line_and_cause(read, format, content, message):
         read(format, content, **{"header": True} if format == "csv" else {})
 
 
-def test_doubtful_rows_are_kept_with_a_warning(read):
-    assert len(read("csv", CLEAN + "Total,,15.50\n")) == 4
-    header, total = read.warnings
-    assert "line 1 looks like a header" in header
-    assert "line 4 looks like a totals row" in total
-    read("csv", CLEAN, header=True, skipRows=1)
-    assert "line 2 looks like data" in read.warnings[0]
+@pytest.mark.parametrize(
+    ("text", "options", "message", "choice", "count"),
+    [
+        (CLEAN, {}, "line 1: this looks like a header; set header=true", {"header": False}, 3),
+        ("name,town\nAl,Rome\n", {}, "line 1: this looks like a header", {"header": True}, 1),
+        ("\n1,tea\n2,cake\n", {"header": True}, "line 2: this looks like data.*skipRows=1", {"skipRows": 1}, 1),
+        ("Sales\n\nitem\ntea\n", {"header": True}, "line 1: this may be a title; set skipRows=2", {"skipRows": 2}, 1),
+    ],
+)
+def test_a_first_row_that_may_be_misread_needs_a_choice(read, text, options, message, choice, count):
+    with pytest.raises(JobError, match=message):
+        read("csv", text, **options)
+    assert (len(read("csv", text, **options, **choice)), read.warnings) == (count, [])
+
+
+def test_a_line_of_text_keeps_bytes_that_are_not_utf_8(read):
     assert read("text", b"a\n\n\xff\n") == [b"a", b"", b"\xff"]
     assert "line 3 is not UTF-8" in read.warnings[0]
 
@@ -285,15 +294,15 @@ def test_a_file_that_grows_during_the_run_is_refused(tmp_path):
         list(Scanner(options).batches(file, pa.schema([]), pytest.fail))
 
 
-def test_partition_values_of_text_columns_keep_leading_zeros(tmp_path):
+def test_partition_values_of_codes_and_text_columns_keep_leading_zeros(tmp_path):
     for code in "007", "x":
-        directory = tmp_path / f"month=03/ZIP=01234/code={code}"
+        directory = tmp_path / f"month=03/ZIP=01234/Shop=07/code={code}"
         directory.mkdir(parents=True)
         (directory / "a.json").write_text("{}")
     options = ReaderOptions("json", {})
-    first, _ = Listing(str(tmp_path), options, "", {"zip"}).files
+    first, _ = Listing(str(tmp_path), options, "", {"shop"}).files
     (batch,) = Scanner(options).batches(first, pa.schema([]), print)
-    assert batch[TEXT].to_pylist() == [b'{"month":3,"ZIP":"01234","code":"007"}']
+    assert batch[TEXT].to_pylist() == [b'{"month":3,"ZIP":"01234","Shop":"07","code":"007"}']
 
 
 def test_a_row_of_many_lines_is_limited(read, monkeypatch):

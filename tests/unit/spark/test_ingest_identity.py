@@ -72,6 +72,7 @@ def job(tmp_path):
 
 def test_random_file_events_store_each_row_once(tmp_path, monkeypatch):
     monkeypatch.setattr(checkpoints, "COMPACT_EVERY", 5)
+    monkeypatch.setattr(survey, "TAIL_BYTES", 0)
     monkeypatch.setattr(checkpoints, "sync_file", lambda *_: None)
     monkeypatch.setattr(checkpoints, "publish", lambda files, *names: files.move(*names))
     for seed in range(scaled(12, 600)):

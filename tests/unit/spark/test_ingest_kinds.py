@@ -86,6 +86,7 @@ def test_the_checkpoint_keeps_the_kind_in_a_format_that_older_releases_refuse(fo
         ({"fileKind": "logs", "format": "parquet"}, "cannot read a part"),
         ({"fileKind": "logs", "format": "json", "mode": "PERMISSIVE"}, "Spark's own reader"),
         ({"changedFiles": "accept"}, "needs fileKind=cumulative"),
+        ({"header": "true"}, "header does not apply to text; name the files' format"),
     ],
 )
 def test_options_that_contradict_the_kind_are_refused(folder, options, message):
@@ -181,7 +182,7 @@ def test_numbered_parts_keep_their_natural_order(folder):
 @pytest.mark.parametrize(("format", "header"), [("text", ""), ("csv", "name\n")])
 def test_leading_zeros_are_skipped_and_reported(folder, monkeypatch, kind, pack, format, header):
     monkeypatch.setattr(scanning, "CHUNK_BYTES", 1000)
-    run = partial(folder.run, fileKind=kind, format=format, header="true")
+    run = partial(folder.run, fileKind=kind, format=format, **({"header": "true"} if header else {}))
     run({"app.log": pack(bytes(2500))})
     assert "skipped 2,500 zero bytes" in run({"app.log": pack(bytes(2500) + (header + text(0, 5)).encode())})
     run({"app.log": pack(bytes(2500) + (header + text(0, 9)).encode())})

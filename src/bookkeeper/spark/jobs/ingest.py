@@ -107,6 +107,8 @@ class IngestPlan:
         if locate(self.source).name == locate(self.checkpoint).name:
             raise OptionError("the checkpoint needs a directory of its own")
         options = ReaderOptions(self.format, self.reading)
+        for name in options.ignored() if self.format == "text" else ():  # the default, so it may be an oversight
+            raise OptionError(f"the option {name} does not apply to text; name the files' format, or remove the option")
         if options.file_kind is not None:
             options.check_kind(options.file_kind)
 
@@ -462,7 +464,7 @@ class Run:
             self._declared,
             zones.zone_named(self._spark.conf.get(zones.SETTING) or "UTC"),
             parse_json=bool(shape.typed or shape.expressions or self._declared),
-            require_utf8=shape.typed,
+            require_utf8=bool(shape.typed or shape.payload),
             keep_text=bool(shape.dead_letters),
             declared_before=set(before.declared),
             inferred=set(before.inferred).difference(before.declared, map(str.lower, self._declared)),

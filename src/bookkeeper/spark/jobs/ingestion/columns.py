@@ -14,6 +14,7 @@ from .matching import FileColumns
 from .parquet_rows import common_type, evolved_type, without_nulls
 
 Types = Mapping[str, pa.DataType]
+MAX_REFUSALS = 10
 
 
 @dataclass
@@ -56,7 +57,7 @@ class Columns:
         spellings: dict[str, list[str]] = {}
         for name in dict.fromkeys([*earlier, *self.observed, *declared]):
             spellings.setdefault(name if json else name.lower(), []).append(name)
-        fields = {}
+        fields, refusals = {}, list[str]()
         for names in spellings.values():
             name, seen = names[0], [each for each in names if each in self.observed]
             if given := [declared[each] for each in names if each in declared]:
@@ -69,10 +70,14 @@ class Columns:
                 fields[name] = self._type(
                     seen, earlier.get(name) if typed else None, strict=typed and json, widen=name.lower() in inferred
                 )
+                if fields[name] == pa.string() and earlier.get(name) != pa.string():
+                    refusals += self._review_text(seen)
             for path in self.observed[name].omitted(name, fields.get(name)) if json and seen else ():
                 self.warnings.append(
                     f"{path} is always empty, so it is null until a value or the schema gives its type"
                 )
+        if refusals:
+            raise JobError("\n".join(refusals[:MAX_REFUSALS]))
         if typed:
             self._refuse_case_clash(fields)
         return pa.schema(fields)
@@ -86,13 +91,25 @@ class Columns:
                 except ValueError as error:
                     raise JobError(f"{file}: the column {names[0]} {error}") from None
             return without_nulls(found)
+        try:
+            return self._merged(names).type(names[0], stored, strict=strict, widen=widen)
+        except ValueError as error:
+            raise JobError(f"the column {error}") from None
+
+    def _merged(self, names: list[str]) -> ValueSummary:
         merged = ValueSummary()
         for name in names:
             merged.merge(self.observed[name])
-        try:
-            return merged.type(names[0], stored, strict=strict, widen=widen)
-        except ValueError as error:
-            raise JobError(f"the column {error}") from None
+        return merged
+
+    def _review_text(self, names: list[str]) -> list[str]:
+        """Return the reason, if any, not to infer a new column as text."""
+        summary = self._merged(names)
+        if refusal := summary.refusal(names[0]):
+            return [refusal]
+        if summary.texts and (warning := summary.texts.warning(names[0])):
+            self.warnings.append(warning)
+        return []
 
     def _refuse_case_clash(self, fields: Types) -> None:
         first: dict[str, str] = {}

@@ -19,6 +19,7 @@ from ....streams.formats.text import NOT_UTF8, InputError, blocks, count_lines, 
 from . import csv_blocks
 from .csv_dialect import Dialect, Row, Table, detect, has_only_names, looks_like_data, looks_like_header
 from .reader_options import ReaderOptions
+from .text_sample import NULL_TEXT
 
 SAMPLE_LINES, SAMPLE_CHARACTERS = 200, 4 << 20
 BATCH_CELLS = 1 << 19
@@ -43,6 +44,10 @@ class CsvLayout:
     """The byte offset and line number at which the data rows start."""
     has_preamble: bool
     warnings: list[str] = field(default_factory=list)
+    doubt: InputError | None = None
+    """Why the first row may be a header although it would be read as data, or the reverse."""
+    units_line: int | None = None
+    """The line of a row below the header that has only names where the other rows have numbers or dates."""
 
     @classmethod
     def read(cls, text: Iterable[bytes], options: ReaderOptions, delimiter: str | None = None) -> CsvLayout:
@@ -64,8 +69,19 @@ class CsvLayout:
         used = min(len(names), max(each.width for each in table.rows)) if trailing else len(names)
         line = row.line + (count_lines(_raw(row.text)) + 1 if header and table.rows else 0)
         offset += sum(map(len, head[: line - first]))
-        preamble, warnings = start > 1 or bool(table.titles), list(_warnings(table, options, used))
-        return cls(table.dialect, table.escape(options), row, names, used, offset, line, preamble, warnings)
+        return cls(
+            table.dialect,
+            table.escape(options),
+            row,
+            names,
+            used,
+            offset,
+            line,
+            has_preamble=start > 1 or bool(table.titles),
+            warnings=_title_warnings(table),
+            doubt=_header_doubt(table.rows, options, used),
+            units_line=_units_line(table.rows, options) if header else None,
+        )
 
 
 class CsvBatch(NamedTuple):
@@ -77,6 +93,18 @@ class CsvBatch(NamedTuple):
     columns: list[pa.Array]
     """The rows' fields as strings, one array for each column of the file."""
 
+    def without(self, row: int) -> CsvBatch:
+        kept = buffers.wrap(np.delete(np.arange(len(self.lines)), row))
+        problems = {at - (at > row): problem for at, problem in self.problems.items() if at != row}
+        columns = [column.take(kept) for column in self.columns]
+        return CsvBatch(np.delete(self.lines, row), lambda: self.texts().take(kept), problems, columns)
+
+    def refusing(self, row: int, cause: str) -> CsvBatch:
+        indexes = np.arange(len(self.lines))
+        others = buffers.wrap(indexes, valid=indexes != row)
+        columns = [column.take(others) for column in self.columns]
+        return self._replace(problems=self.problems | {row: cause}, columns=columns)
+
 
 class CsvReader:
     """Parses blocks of whole CSV lines into string columns, starting at a data row. Raises `InputError`."""
@@ -85,8 +113,6 @@ class CsvReader:
         self._blocks, self._layout, self._options, self._line = iter(blocks), layout, options, line
         self._header = layout.first.fields if options.flag("header") and layout.used > 1 else None
         self._short_rows = options.flag("allowShortRows")
-        self.last_row: tuple[int, str] | None = None
-        """The line number and text of the last row read."""
 
     def batches(self) -> Iterator[CsvBatch]:
         rest = b""
@@ -98,7 +124,6 @@ class CsvReader:
                 continue
             rest = block[found.size :]
             if len(found.lines):
-                self.last_row = self._line + int(found.lines[-1]), block[found.starts[-1] : found.ends[-1]].decode()
                 texts = partial(buffers.slices, np.frombuffer(block, np.uint8), found.starts, found.ends)
                 yield self._trimmed(CsvBatch(self._line + found.lines, texts, {}, found.columns))
             self._line += found.line_count
@@ -119,7 +144,6 @@ class CsvReader:
         width, first = len(self._layout.names), self._line
         rows = self._layout.dialect.rows(decoded(block), first, lambda: decoded(next(self._blocks, b"")))
         while some := take(rows, BATCH_CELLS // max(1, width) + 1, SAMPLE_CHARACTERS, lambda row: len(row.text)):
-            self.last_row = some[-1].line, some[-1].text
             problems = {at: problem for at, row in enumerate(some) if (problem := self._problem(row))}
             padding = [""] * width
             values = (padding if at in problems else (row.fields + padding)[:width] for at, row in enumerate(some))
@@ -176,18 +200,36 @@ def _header_names(first: Row) -> list[str]:
     return names
 
 
-def _warnings(table: Table, options: ReaderOptions, columns: int) -> Iterator[str]:
-    rows, header = table.rows, options.flag("header")
-    if table.titles:
-        yield f"skipped the title above line {rows[0].line} ({table.titles[0].text[:40]!r}); skipRows overrides this"
-    if rows and options.get("header") is None and has_only_names(rows[0]):
-        yield f"line {rows[0].line} looks like a header, but is treated as data; set header=true or false"
-    if header and columns == 1 and len(rows) > 1 and rows[1].line > rows[0].line + 1:
-        yield f"line {rows[0].line} is treated as the header; if it is a title, set skipRows"
-    if header and rows and looks_like_data(rows[0]):
-        yield f"line {rows[0].line} looks like data, but is treated as the header"
-    if header and looks_like_header(rows[1:]):
-        yield f"line {rows[1].line} looks like a second header or a row of units, and is treated as data"
+def _title_warnings(table: Table) -> list[str]:
+    if not table.titles:
+        return []
+    return [
+        f"skipped the title above line {table.rows[0].line} ({table.titles[0].text[:40]!r}); skipRows overrides this"
+    ]
+
+
+def _header_doubt(rows: Sequence[Row], options: ReaderOptions, columns: int) -> InputError | None:
+    if not rows:
+        return None
+    line = rows[0].line
+    if options.get("header") is None and has_only_names(rows[0]):
+        return InputError("this looks like a header; set header=true, or header=false to store it as a row", line)
+    if not options.flag("header") or options.skip_rows is not None:
+        return None
+    confirm = f"skipRows={line - 1} if it is the header"
+    if looks_like_data(rows[0]):
+        return InputError(f"this looks like data, not like a header; set header=false, or {confirm}", line)
+    if columns == 1 and len(rows) > 1 and rows[1].line > line + 1:
+        return InputError(f"this may be a title; set skipRows={rows[1].line - 1} if it is one, or {confirm}", line)
+    return None
+
+
+def _units_line(rows: Sequence[Row], options: ReaderOptions) -> int | None:
+    if len(rows) < 3 or rows[1].fields == rows[0].fields:  # a repeated header is a bad row of its own kind
+        return None
+    null = options.get("nullValue")
+    units = ["" if each == null or NULL_TEXT.fullmatch(each) else each for each in rows[1].fields]
+    return rows[1].line if looks_like_header([rows[1]._replace(fields=units), *rows[2:]]) else None
 
 
 def _sample(source: Iterator[bytes]) -> Sequence[bytes]:

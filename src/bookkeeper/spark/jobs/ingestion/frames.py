@@ -15,7 +15,7 @@ from pyspark.sql.pandas.types import from_arrow_schema, from_arrow_type
 
 from .... import StreamSchema
 from ....streams.rows.arrow import arrow_schema
-from ...errors import JobError
+from ...errors import JobError, OptionError
 from ..running import map_tasks, parallelism, task_rows
 from . import direct, native
 from .checkpoint import Decisions
@@ -80,6 +80,7 @@ class FileFrames:
         reasons += [found.needs_spark] if found.needs_spark else []
         if reasons and any(each.only is not None for each in deliveries):
             raise JobError(f"Spark's own reader is needed because of {reasons[0]}, and cannot read a part of a file")
+        _require_consent(options, reasons)
         self._native, self._stored, self._before = bool(reasons) or options.format == "orc", stored, decisions
         self.schema = earlier if stored is None else arrow_schema(stored)
         self._files: Mapping[str, FileColumns] = found.files
@@ -95,8 +96,6 @@ class FileFrames:
         found.warnings += [
             f"the option {key} does not apply to the format {options.format}" for key in options.ignored()
         ]
-        if reasons:
-            found.warnings.append(f"Spark's own reader is used because of {', '.join(reasons)}; it may alter values")
         self._warnings = set(found.warnings)
         self._observed: Observation | None = None
 
@@ -197,6 +196,16 @@ class FileFrames:
         rows = task_rows(self._spark, _tasks(self._spark, parts), scan, from_arrow_schema(result, True))
         rows = rows.observe(self._observed, F.collect_set(WARNING).alias(WARNING))
         return rows.where(F.isnull(WARNING)).drop(WARNING)
+
+
+def _require_consent(options: ReaderOptions, reasons: Sequence[str]) -> None:
+    """Raise `OptionError` if Spark's own reader would parse text or apply unchecked options without being asked to."""
+    may_alter = options.format in ("csv", "json") or bool(options.spark_only())
+    if reasons and may_alter and not options.flag("allowSparkReader"):
+        raise OptionError(
+            f"{', '.join(reasons)} needs Spark's own reader, which may alter values and sets no bad rows aside; do "
+            "without it, or set allowSparkReader=true"
+        )
 
 
 def _parts(deliveries: Iterable[Delivery]) -> list[Part]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from decimal import Decimal
 from typing import Any
@@ -16,21 +16,26 @@ from ....streams.formats import buffers
 from . import casting
 from .conversion import CODE, NON_FINITE, NUMBER, fits_double, parse_time
 from .json_rows import Number
+from .text_sample import Origin, TextSample
 
 MAX_PRECISION = 38
 MAX_FIELDS = 10_000
 """The most distinct keys of a JSON object column; with more it stays JSON text. Bounds memory where keys are data."""
 
-_TYPES = {"boolean": pa.bool_(), "date": pa.date32(), "time": pa.timestamp("us", "UTC"), "text": pa.string()}
+_TYPES = {
+    "boolean": pa.bool_(),
+    "date": pa.date32(),
+    "time": pa.timestamp("us", "UTC"),
+    "local time": pa.timestamp("us"),
+    "text": pa.string(),
+}
+_NON_FINITE = ("NaN", "Inf", "-Inf", "inf", "-inf")
 _PLAIN = (
     ("number", casting.FRACTION, None),
     ("date", casting.DATE, pa.date32()),
     ("time", casting.LOCAL_TIME, pa.timestamp("us")),
     ("time", casting.OFFSET_TIME, _TYPES["time"]),
 )
-
-Origin = tuple[str, int]
-"""The file name and line number at which a value occurred."""
 
 
 class ValueSummary:
@@ -41,6 +46,9 @@ class ValueSummary:
         """Where each kind of value first occurred."""
         self.fields: defaultdict[str, ValueSummary] = defaultdict(ValueSummary)
         """The members of objects; the elements of arrays are under the empty name."""
+        self.texts: TextSample | None = None
+        """For a CSV column, the values that make it text."""
+        self._has_codes = False
         self._digits = self._scale = 0
         self._long = self._double = True
 
@@ -77,41 +85,82 @@ class ValueSummary:
         self.kinds.setdefault(kind, origin)
 
     def add_text(self, text: str | None, origin: Origin) -> None:
-        if text is None or "text" in self.kinds:
-            return
-        if (NUMBER.fullmatch(text) and not CODE.match(text)) or text in ("NaN", "Inf", "-Inf"):
-            kind = self._add_number(text)
-        elif text.lower() in ("true", "false"):
-            kind = "boolean"
-        else:
-            try:
-                parse_time(text)
-                kind = "time" if ":" in text else "date"
-            except ValueError:
-                kind = "text"
-        self.kinds.setdefault(kind, origin)
+        if text is not None:
+            self.kinds.setdefault(self._add_plain(text), origin)
 
-    def add_texts(self, texts: pa.Array, origin: Origin) -> None:
-        """Add a column of strings to the summary for type inference. This is the vectorized form of `add_text`."""
-        texts = texts.drop_null()
+    def add_texts(
+        self, texts: pa.Array, origin: Origin, lines: buffers.Int64s | None = None, shapes: Mapping[str, str] = {}
+    ) -> None:
+        """Add a CSV column to the summary for type inference. This is the vectorized form of `add_text`.
+
+        `lines` has the line of each row. `shapes` has a regular expression for each kind with a date or time pattern.
+        """
+        sample = self.texts = self.texts or TextSample()
+        if sample.is_full or self._has_codes:
+            return
+        left = texts.drop_null()
+        sample.values += len(left)
+        for kind, shape in shapes.items():
+            rows = casting.matches(left, shape) & ~casting.matches(left, r"\d+")
+            if rows.any():
+                self.kinds.setdefault(kind, origin)
+                left = _without(left, rows)
+        left = self._add_regular(left, origin)
+
+        def locate(text: str) -> Origin:
+            return origin if lines is None else (origin[0], int(lines[pc.index(texts, text).as_py()]))
+
+        for each in left.value_counts():
+            text = each["values"].as_py()
+            self.kinds.setdefault(kind := self._add_plain(text), origin)
+            if kind == "text":
+                sample.add(text, each["counts"].as_py(), locate)
+            if sample.is_full or self._has_codes:
+                return
+
+    def refusal(self, column: str) -> str | None:
+        """Return why a CSV column that seems to hold numbers or dates would become text, and the remedy."""
+        if self.texts is None or self._has_codes:
+            return None
+        return self.texts.refusal(column, self.kinds.keys() - {"text"})
+
+    def _add_plain(self, text: str) -> str:
+        """Return the kind of a CSV field, and note the precision of a number."""
+        text = text.strip()
+        if NUMBER.fullmatch(text) and CODE.match(text):
+            self._has_codes = True
+            return "text"
+        if NUMBER.fullmatch(text) or text in _NON_FINITE:
+            return self._add_number(text)
+        if text.lower() in ("true", "false"):
+            return "boolean"
+        try:
+            parse_time(text)
+        except ValueError:
+            return "text"
+        return "time" if ":" in text else "date"
+
+    def _add_regular(self, texts: pa.Array, origin: Origin) -> pa.Array:
+        """Add the values that Arrow can check, of the kinds that the column is known to have. Return the others."""
         for text in texts[:1].to_pylist():
             self.add_text(text, origin)
         for kind, pattern, parsed in _PLAIN:
-            if len(texts) and kind in self.kinds and "text" not in self.kinds:
+            if len(texts) and kind in self.kinds:
                 rows = casting.matches(texts, pattern)
                 with suppress(pa.ArrowInvalid):
                     if parsed is None:
                         rows = self._add_numbers(texts, rows)
                     else:
                         casting.selected(texts, rows).cast(parsed)
-                    texts = texts.take(buffers.wrap(np.flatnonzero(~rows)))
-        for text in texts.unique() if "text" not in self.kinds else ():
-            self.add_text(text.as_py(), origin)
-            if "text" in self.kinds:
-                return
+                    texts = _without(texts, rows)
+        return texts
 
     def merge(self, other: ValueSummary) -> None:
         self.kinds = other.kinds | self.kinds
+        self._has_codes = self._has_codes or other._has_codes
+        if other.texts is not None:
+            self.texts = self.texts or TextSample()
+            self.texts.merge(other.texts)
         self._digits, self._scale = max(self._digits, other._digits), max(self._scale, other._scale)
         self._long, self._double = self._long and other._long, self._double and other._double
         for name, each in other.fields.items():
@@ -195,3 +244,7 @@ class ValueSummary:
         if self._double:
             return pa.float64()
         return pa.decimal128(MAX_PRECISION, self._scale) if self._digits + self._scale <= MAX_PRECISION else pa.string()
+
+
+def _without(texts: pa.Array, rows: buffers.Mask) -> pa.Array:
+    return texts.take(buffers.wrap(np.flatnonzero(~rows)))

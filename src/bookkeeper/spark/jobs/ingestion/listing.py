@@ -272,9 +272,9 @@ class Listing:
         self.skipped[self._location.at(info.path).name] = reason
 
     def _normalize_numbers(self, texts: Collection[str]) -> None:
-        """Drop the leading zeros of numeric partition values such as `month=03`, as Spark does."""
+        """Drop the leading zero of a partition value such as `month=03`, but not of a code such as `zip=01234`."""
         pairs = {pair for file in self.files for pair in file.partition}
-        kept = {name for name, value in pairs if name.lower() in texts or (value and not value.isdecimal())}
+        kept = {name for name, value in pairs if name.lower() in texts or (value and not _is_count(value))}
         plain: dict[object, tuple[str, str | None]] = {
             (name, value): (name, str(int(value))) for name, value in pairs if value and name not in kept
         }
@@ -323,6 +323,10 @@ def _oldest_rotation_first(files: list[SourceFile]) -> list[SourceFile]:
 def is_number(value: str) -> bool:
     """Return whether a partition directory's value is a plain unsigned integer, as in `day=7` but not `day=07`."""
     return value.isdecimal() and str(int(value)) == value
+
+
+def _is_count(value: str) -> bool:
+    return is_number(value) or (value.isdecimal() and len(value) == 2)
 
 
 def _alternatives(pattern: str) -> list[str]:

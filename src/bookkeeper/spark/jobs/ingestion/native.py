@@ -88,8 +88,14 @@ def read_files(
 ) -> DataFrame:
     """Read the files in order with Spark's reader, and add each row's payload, key and event time."""
     options = scanner.options
-    if options.skip_rows:
-        raise OptionError("skipRows cannot be combined with options or files that need Spark's own reader")
+    skips = {
+        "skipRows": options.skip_rows,
+        "unitsRow": options.units_row == "skip",
+        "totalsRow": options.totals_row == "skip",
+    }
+    for name, is_set in (skips | {"decimalSeparator": options.decimal_separator}).items():
+        if is_set:
+            raise OptionError(f"{name} cannot be combined with options or files that need Spark's own reader")
     paths = list(map(_path, files))
     schema: StructType | None = None
     if options.format != "csv":  # whose columns a shared schema would match by position
@@ -123,7 +129,7 @@ def padded(rows: DataFrame, stored: pa.Schema) -> DataFrame:
 
 
 def _reader(spark: SparkSession, options: ReaderOptions, dialect: Mapping[str, str]) -> DataFrameReader:
-    own = {name.lower() for name in (*LISTING, "skipRows", "allowShortRows")}
+    own = {name.lower() for name in (*LISTING, "skipRows", "allowShortRows", "unitsRow", "totalsRow")}
     given = {key: value for key, value in options.given.items() if key not in own}
     return spark.read.options(**{**_STRICT.get(options.format, {}), **dialect, **given})
 
@@ -178,6 +184,8 @@ def _detect_dialect(file: SourceFile, scanner: Scanner) -> tuple[dict[str, str],
     table = scanner.csv_layout(file)
     if table.has_preamble:
         raise JobError(f"{file.name}, line 1: Spark's own reader cannot skip a title or sep= line; remove it")
+    if table.doubt is not None:
+        raise JobError(table.doubt.describe(file.name))
     dialect = {"sep": table.dialect.delimiter, "escape": scanner.escape_of(table, file)}
     strings = StructType([StructField(name, StringType()) for name in scanner.column_names(table)])
     return dialect, strings if table.used and not options.flag("inferSchema") else None

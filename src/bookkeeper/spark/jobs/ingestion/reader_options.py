@@ -14,7 +14,7 @@ from ...values import choice, flag, number, seconds, size
 LISTING = (
     "maxFilesPerTrigger", "maxBytesPerTrigger", "maxFileAge", "latestFirst", "fileNameOnly", "recursiveFileLookup",
     "pathGlobFilter", "cleanSource", "sourceArchiveDir", "basePath", "skipCopies", "fileIdentity", "changedFiles",
-    "settleTime", "checkColumns", "fileKind",
+    "settleTime", "checkColumns", "fileKind", "allowSparkReader",
 )  # fmt: skip
 AUTO, LOGS, DELIVERIES, CUMULATIVE = FILE_KINDS = ("auto", "logs", "deliveries", "cumulative")
 TIME_FORMATS = {"date": "dateFormat", "timestamp": "timestampFormat", "timestamp_ntz": "timestampNTZFormat"}
@@ -25,7 +25,7 @@ PARSING = {
     "csv": (
         *_TEXT, *TIME_FORMATS.values(), "mode", "multiLine", "header", "sep", "delimiter", "quote", "escape",
         "comment", "nullValue", "inferSchema", "enforceSchema", "skipRows", "ignoreLeadingWhiteSpace",
-        "ignoreTrailingWhiteSpace", "allowShortRows",
+        "ignoreTrailingWhiteSpace", "allowShortRows", "decimalSeparator", "unitsRow", "totalsRow",
     ),
     "parquet": ("mergeSchema",),
     "orc": ("mergeSchema",),
@@ -51,7 +51,10 @@ class ReaderOptions:
         self.delimiter = "\t" if delimiter == r"\t" else delimiter
         self.line_separator = None if format == "csv" else (self.get("lineSep") or "").encode() or None
         self.skip_rows: int | None = number(given, "skipRows", None, least=0)
-        self.file_kind = choice(given, "fileKind", FILE_KINDS) if "filekind" in given else None
+        self.decimal_separator = self._choice("decimalSeparator", (".", ","))
+        self.units_row = self._choice("unitsRow", ("skip", "keep"))
+        self.totals_row = self._choice("totalsRow", ("skip", "keep"))
+        self.file_kind = self._choice("fileKind", FILE_KINDS)
         self.file_identity = choice(given, "fileIdentity", ("auto", "path", "content"))
         self.skip_copies = flag(given, "skipCopies", False) if "skipcopies" in given else None
         self.changed_files = choice(given, "changedFiles", ("auto", "store", "skip", "accept"))
@@ -69,6 +72,9 @@ class ReaderOptions:
 
     def flag(self, name: str, default: bool = False) -> bool:
         return flag(self.given, name, default)
+
+    def _choice(self, name: str, choices: tuple[str, ...]) -> str | None:
+        return None if self.get(name) is None else choice(self.given, name, choices)
 
     def check_kind(self, kind: str) -> None:
         """Raise `OptionError` if an option or the format contradicts what `kind` says about the files."""
@@ -98,8 +104,6 @@ class ReaderOptions:
             quote = re.escape(self.get("quote") or '"')
             values |= {"sep": r".|\\t", "delimiter": r".|\\t", "quote": ".?", "escape": rf"\\|{quote}"}
             values |= {"multiline": "true", "enforceschema": "false", "linesep": r"\r\n|\n|\r"}
-            if any(map(self.get, TIME_FORMATS.values())):
-                values["inferschema"] = "false"
         return [
             key
             for key, value in self.given.items()

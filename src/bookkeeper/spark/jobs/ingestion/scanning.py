@@ -36,16 +36,17 @@ from ....streams.formats.text import (
 )
 from ...errors import JobError
 from ...files import open_files
-from . import parquet_rows
+from . import parquet_rows, spellings
 from .casting import Problems, convert
 from .columns import Columns, Types
-from .conversion import Converter, convert_object, converter
+from .conversion import Converter, convert_object, converter, is_numeric
 from .csv_rows import CsvBatch, CsvLayout, CsvReader
 from .inference import ValueSummary
 from .json_rows import JsonLayout, JsonRow, Number, json_layout, json_rows, json_text
 from .listing import SourceFile, is_number
 from .matching import positional_names
 from .reader_options import ReaderOptions
+from .summary_rows import with_totals_row, with_units_row
 from .survey import CUT_BYTES, LineSurvey, Mark, Part, Probes, Survey, whole_content
 
 FILE, LINE, TEXT, PROBLEM = "__ingest_file", "__ingest_line", "__ingest_text", "__ingest_problem"
@@ -59,7 +60,10 @@ CHANGED = "changed during the ingest; run it again when the file is complete"
 
 Warn = Callable[[str], None]
 _Arrays = dict[str, Any]
-_TOTALS = re.compile(r"\W*(grand )?(totals?|sum)\b", re.IGNORECASE)
+_TIME_KINDS = {"date": "dateFormat", "time": "timestampFormat", "local time": "timestampNTZFormat"}
+_STRAY_POINT = (
+    "{}: {!r} is not a number with decimalSeparator=','; correct it, or name the column as string in the schema"
+)
 _SPARK_PART = re.compile(r".*/part-\d{5,}-[0-9a-f-]{36}[-.]c\d+\.csv(\.\w+)?")
 
 
@@ -288,10 +292,13 @@ class Scanner:
         """Convert columns to the types of `fields`; a refused value marks its row as bad. Raises `InputError`."""
         problems = Problems()
         for name, kind in ((each.name, each.type) for each in fields):
+            given = columns[name]
             try:
-                columns[name], found = convert(columns[name], kind, self.zone, declared=self.is_declared(name))
+                columns[name], found = convert(given, kind, self.zone, declared=self.is_declared(name))
             except (pa.ArrowException, ValueError) as error:
                 raise InputError(f"the column {name} does not fit {kind}: {error}") from None
+            if found and self.options.format == "csv" and is_numeric(kind) and not self.options.decimal_separator:
+                found = {row: problem + spellings.number_remedy(given[row].as_py()) for row, problem in found.items()}
             problems = {row: f"{name}: {problem}" for row, problem in found.items()} | problems
         return columns | {PROBLEM: _with_problems(columns[PROBLEM], problems)}
 
@@ -360,6 +367,8 @@ class Scanner:
     def _inspect_csv(self, part: Part, layout: CsvLayout, found: Columns) -> None:
         names, used, origin = self.column_names(layout), layout.used, (part.file.name, part.start.line)
         observed = [found.observed[name] for name in names[:used]] + [ValueSummary() for _ in names[used:]]
+        patterns = {kind: self.options.get(option) for kind, option in _TIME_KINDS.items()}
+        shapes = {kind: spellings.time_shape(pattern) for kind, pattern in patterns.items() if pattern}
         if self.must_read(part):
             with opened(part.file) as stream:
                 for batch in self._csv_batches(part, stream, lambda _: None):
@@ -368,7 +377,7 @@ class Scanner:
                     )
                     for summary, column in zip(observed, batch.columns, strict=True):
                         if self.options.flag("inferSchema"):
-                            summary.add_texts(column, origin)
+                            summary.add_texts(self._plain_numbers(column), origin, batch.lines, shapes)
         for at in range(layout.used, used):
             found.observed[names[at]].merge(observed[at])
         found.files[part.file.name].add(names[:used])
@@ -447,10 +456,18 @@ class Scanner:
             backslash = self.escape_of(layout, part.file) == "\\"
             layout = replace(layout, dialect=replace(layout.dialect, backslash=backslash))
             text = text if self.escape else layout.dialect.warn_of_backslashes(text, warn)
-        reader = CsvReader(text, layout, self.options, part.start.line)
-        yield from reader.batches()
-        if part.last and reader.last_row and _TOTALS.match(reader.last_row[1]):
-            warn(f"line {reader.last_row[0]} looks like a totals row, and is treated as data")
+        if layout.doubt is not None and part.start.offset == layout.offset:
+            raise layout.doubt
+        batches = CsvReader(text, layout, self.options, part.start.line).batches()
+        if layout.units_line is not None:
+            batches = with_units_row(batches, layout.units_line, self.options.units_row)
+        if part.last:
+            batches = with_totals_row(batches, layout.dialect, self.options.totals_row, warn)
+        return (batch for batch in batches if len(batch.lines))
+
+    def _plain_numbers(self, texts: pa.Array) -> pa.Array:
+        separator = self.options.decimal_separator
+        return texts if separator is None else spellings.plain_numbers(texts, separator)
 
     def _csv(self, part: Part, stream: pa.NativeFile, schema: pa.Schema, warn: Warn) -> Iterator[_Arrays]:
         assert isinstance(part.layout, CsvLayout)
@@ -459,11 +476,21 @@ class Scanner:
         spelled = {name.lower(): name for name in schema.names}
         names = [spelled.get(name.lower()) for name in self.column_names(part.layout)]
         assert all(names[: part.layout.used])
+        numeric = [name for name in names if name is not None and is_numeric(schema.field(name).type)]
+        separator, points = self.options.decimal_separator, spellings.PointCheck()
         for batch in self._csv_batches(part, stream, warn):
             arrays = {name: column for name, column in zip(names, batch.columns, strict=True) if name is not None}
+            problems = dict(batch.problems)
+            if separator is None and part.layout.dialect.delimiter == ";":
+                points.add((arrays[name] for name in numeric), batch.lines)
+            for name in numeric if separator else ():
+                for row in spellings.stray_points(arrays[name]) if separator == "," else ():
+                    problems.setdefault(row, _STRAY_POINT.format(name, arrays[name][row].as_py()[:60]))
+                arrays[name] = self._plain_numbers(arrays[name])
             arrays[LINE] = buffers.wrap(batch.lines)
-            arrays[PROBLEM] = _with_problems(pa.nulls(len(batch.lines), pa.string()), batch.problems)
+            arrays[PROBLEM] = _with_problems(pa.nulls(len(batch.lines), pa.string()), problems)
             yield arrays | ({TEXT: batch.texts()} if self.keep_text else {})
+        points.finish()
 
     def _json_rows(self, part: Part, stream: pa.NativeFile) -> Iterator[JsonRow]:
         text, document = self._text(part, stream), self.is_document(part.layout)

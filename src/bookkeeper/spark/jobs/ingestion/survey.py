@@ -23,6 +23,8 @@ from .json_rows import JsonLayout
 from .listing import SourceFile
 
 CUT_BYTES = 8 << 20
+TAIL_BYTES = 1 << 16
+"""The least size of a CSV file's last part, so that empty lines at the end do not separate it from the last row."""
 BANNER_LINES, HEAD_DIGITS, ENDING_LINES = 20, 4, 4
 
 AFTER_HOLE = -1
@@ -185,6 +187,8 @@ class LineSurvey:
                 if self._regular and content.mark.offset - cut.offset >= CUT_BYTES:
                     found.cuts.append(content.mark)
         found.whole = Prefix(content.mark, content.digest(), lines, head)
+        if self._csv:
+            found.cuts = [cut for cut in found.cuts if content.mark.offset - cut.offset >= TAIL_BYTES]
 
     def _data(self, blocks: Iterable[bytes]) -> Iterator[bytes]:
         """Yield a file's blocks from its first data row on. A skipped CSV header still counts in the file's hash."""
