@@ -101,6 +101,8 @@ def test_the_separator_leaves_text_alone_and_refuses_the_other_one(read):
         (["1/31/24"], ["M/d/yy"], pa.date32()),
         (["01/02/2024"], ["d/M/yyyy", "M/d/yyyy"], pa.date32()),
         (["31-Jan-24"], ["d-MMM-yy"], pa.date32()),
+        (["24-01-31"], ["dd-MM-yy", "yy-MM-dd"], pa.date32()),
+        (["2024年1月31日"], ["yyyy年M月d日"], pa.date32()),
         (["31.01.2024 09:05", "31.01.2024 9:05:07"], ["d.M.yyyy H:mm[:ss]"], pa.timestamp("us", "UTC")),
         (["1/31/2024 9:05 PM"], ["M/d/yyyy h:mm[:ss] a"], pa.timestamp("us", "UTC")),
     ],

@@ -27,17 +27,20 @@ _LAKHS = r"[1-9]\d?(,\d\d)+,\d{3}"
 _POINT_OR_THOUSANDS = r" *-?[1-9]\d{0,2}\.\d{3} *"
 
 _DATES = (
-    "d.M.yyyy", "dd.MM.yy", "d/M/yyyy", "M/d/yyyy", "d/M/yy", "M/d/yy", "d-M-yyyy", "M-d-yyyy", "dd-MM-yy", "yyyy/M/d",
-    "yyyy.M.d", "yyyy-M-d", "d-MMM-yyyy", "d-MMM-yy", "d MMM yyyy", "d MMMM yyyy", "MMM d, yyyy", "MMMM d, yyyy",
+    "d.M.yyyy", "d/M/yyyy", "M/d/yyyy", "d-M-yyyy", "M-d-yyyy", "d. M. yyyy", "yyyy/M/d", "yyyy.M.d", "yyyy-M-d",
+    "dd.MM.yy", "yy.MM.dd", "d/M/yy", "M/d/yy", "yy/MM/dd", "dd-MM-yy", "MM-dd-yy", "yy-MM-dd",
+    "d-MMM-yyyy", "d-MMM-yy", "d MMM yyyy", "d MMMM yyyy", "MMM d, yyyy", "MMMM d, yyyy",
+    "yyyy. M. d.", "yyyy年M月d日", "yy年M月d日", "yyyy년 M월 d일",
 )  # fmt: skip
-_TIMES = ("H:mm[:ss]", "H:mm:ss.SSSSSS", "h:mm[:ss] a", "H.mm[.ss]")
+"""The patterns that an error suggests. Each order that locales use for a shape is here, so that none seems certain."""
+_TIMES = ("H:mm[:ss]", "H:mm:ss.SSSSSS", "h:mm[:ss] a", "H.mm[.ss]", "H시 m분 s초")
 _FIELDS = {
     "d": r"(0?[1-9]|[12]\d|3[01])",
     "M": "(0?[1-9]|1[0-2])",
     "dd": r"(0[1-9]|[12]\d|3[01])",
     "MM": "(0[1-9]|1[0-2])",
     "MMM": "[A-Za-z]{3}",
-    "MMMM": "[A-Za-z]{3,9}",
+    "MMMM": "(May|[A-Za-z]{4,9})",
     "yy": r"\d\d",
     "yyyy": r"\d{4}",
     "a": "[AaPp][Mm]",

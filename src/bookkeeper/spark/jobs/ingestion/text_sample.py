@@ -74,6 +74,8 @@ class TextSample:
         if not spelled or not (options := options_for(spelled)):
             return None
         choice = options[0] if len(options) == 1 else f"whichever is right of {' and '.join(options)}"
+        if any(re.search("(?<!y)yy(?!y)", option) for option in options):
+            choice += " (yy is a year from 2000 to 2099)"
         return f"{self._where(spelled[0])}: {column} has {noun} such as {spelled[0]!r}; set {choice}"
 
     def _stray(self, column: str, kind: str) -> str | None:
