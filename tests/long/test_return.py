@@ -23,7 +23,7 @@ from tests.support.tables import has_rows, job_command, rows
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3000)]
 
-RELEASES = {"0.5.0": "d37b58f7", "0.6.0": "163ea8e2"}
+RELEASES = {"0.5.0": "d37b58f7", "0.6.0": "163ea8e2", "0.7.0": "ae37a9b8"}
 SPANNING = "t-spanning"
 TABLES = {"all": {"format": "delta"}, "latest": {"format": "iceberg", "mode": "latest", "updates": "merge-on-read"}}
 
@@ -85,7 +85,8 @@ class Site:
         await machine.stop()
         machine.start(**self._variables[release])
         await machine.ready()
-        assert (f"BookKeeper for Python {self._version}" in machine.output()) == (release == "old")
+        has_new_setting = "metadataBackupIntervalSec" in machine.output()  # the version changes only with a release
+        assert has_new_setting == (release == "new")
 
     async def restart_nodes(self, release):
         async def is_healthy():
@@ -94,6 +95,8 @@ class Site:
             return not doctor.returncode
 
         for machine in self.cluster.machines:
+            if release == "new":
+                await self.cluster.run("config", "check", "--conf", machine.conf)
             await self.restart(machine, release)
             await self.progress()
             await until(is_healthy, "doctor to exit with 0", interval=10)

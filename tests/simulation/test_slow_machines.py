@@ -42,7 +42,8 @@ async def start_brokers(s, proxy=None):
     for port, name in enumerate(BOOKIES, 9001):
         namespace = await namespace_on(s, host := f"broker-{name}", machineId=name)
         advertised = {"advertised.listeners": f"PLAINTEXT://{proxy}:{port}"} if proxy else {}
-        config = BrokerConfiguration.from_mapping({"listeners": f"PLAINTEXT://{host}:9092", **advertised, **SETTINGS})
+        listener = {"listeners": f"PLAINTEXT://{host}:9092", "allowUnauthenticatedAccess": True}
+        config = BrokerConfiguration.from_mapping({**listener, **advertised, **SETTINGS})
         brokers[name] = Broker(namespace, config)
         await s.on(host, brokers[name].start())
     await s.on(host, namespace.topics.create("t", 6))

@@ -23,6 +23,8 @@ log = logging.getLogger(__name__)
 
 MIB = 1 << 20
 
+_DATA_KEYS = ("journalDirectories", "ledgerDirectories")
+
 
 def validate(config: ServerConfiguration) -> None:
     """Check that the settings are consistent with each other. Raises `ConfigurationError` for the first problem."""
@@ -30,6 +32,16 @@ def validate(config: ServerConfiguration) -> None:
         problem = check(config)
         if problem is not None:
             raise ConfigurationError(problem)
+
+
+def check_directories_are_named(config: ServerConfiguration) -> None:
+    """Raises `ConfigurationError` if a bookie would keep its data in Java's default directories."""
+    if unset := [key for key in _DATA_KEYS if key not in config.model_fields_set]:
+        former = " and ".join(f"{key}={getattr(config, key)[0]}" for key in unset)
+        raise ConfigurationError(
+            f"set {' and '.join(unset)}, because a reboot or a cleanup can empty the default in /tmp. A bookie that "
+            f"has already run with that default keeps its data with {former}"
+        )
 
 
 def check_user(config: ServerConfiguration, user: str) -> None:
@@ -148,7 +160,7 @@ def warn(config: ServerConfiguration) -> None:
     """Warn about settings that have no effect or are unsafe."""
     if google_crc32c.implementation != "c":
         log.warning("google-crc32c has no C extension here, so checksums are very slow: use a glibc-based image")
-    for name in ("journalDirectories", "ledgerDirectories"):
+    for name in _DATA_KEYS:
         if (paths := getattr(config, name)) == type(config).model_fields[name].get_default(call_default_factory=True):
             log.warning("%s is %s, which a reboot or a cleanup can empty: use a permanent directory", name, *paths)
     idle = promises.without_effect(config)
