@@ -9,7 +9,6 @@ import os
 import secrets
 import ssl
 import tempfile
-from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -88,8 +87,7 @@ def as_pem(certificates: Iterable[x509.Certificate]) -> bytes:
 @contextmanager
 def _parsing(path: str, what: str) -> Iterator[bytes]:
     try:
-        data = read_bytes(path, what)  # Windows may have saved PEM as UTF-16, and no binary store starts like that
-        yield data.decode("utf-16").encode() if data.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else data
+        yield read_bytes(path, what)
     except (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion) as error:
         raise ConfigurationError(f"cannot load the {what} {path}: {error}") from None
 

@@ -15,7 +15,7 @@ from bookkeeper.cli.logs import JsonFormatter, TextFormatter
 from bookkeeper.cli.settings import Sources
 from bookkeeper.config import parse_properties
 from bookkeeper.errors import ConfigurationError
-from bookkeeper.properties import Properties, escape
+from bookkeeper.properties import Properties, escape, read_text
 from tests.support.settings_files import ENVIRONMENT, FORMS, write
 
 
@@ -53,9 +53,14 @@ def test_forms(tmp_path, caplog, data, key, value):
     assert "unknown" not in caplog.text
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "latin-1"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "latin-1"])
 def test_encodings(tmp_path, encoding):
     assert Sources(write(tmp_path, "ledgerDirectories=/\xe9\n".encode(encoding))).load().ledgerDirectories == ["/\xe9"]
+
+
+def test_utf_16_is_refused(tmp_path):
+    with pytest.raises(ConfigurationError, match="save it as UTF-8"):
+        read_text(write(tmp_path, "ledgerDirectories=/a\n".encode("utf-16")))
 
 
 @pytest.mark.parametrize(

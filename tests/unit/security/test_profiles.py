@@ -46,7 +46,7 @@ def test_a_truncated_profile_is_refused(profile, lost):
         SettingsSources(profile)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_a_profile_takes_further_settings_and_windows_line_ends(profile, ca, tmp_path, caplog, encoding):
     secret = secret_of(profile)
     profile.write_text(f"zkTimeout=7\n{profile.read_text()}throttle=8\n", encoding, newline="\r\n")
