@@ -323,8 +323,10 @@ def test_short_rows_and_late_unnamed_columns(read):
 
 def test_the_escape_character_is_decided_for_the_source(read):
     doubled = 'id,path\n1,"C:\\\\in, old"\n'
-    assert read("csv", doubled, header=True)[0]["path"] == r"C:\\in, old"
-    assert "option escape" in read.warnings[0]
+    with pytest.raises(JobError, match="f0: the two backslashes in .* may stand for one or two; set escape="):
+        read("csv", doubled, header=True)
+    for escape, path in ("\\", r"C:\in, old"), ('"', r"C:\\in, old"):
+        assert read("csv", doubled, header=True, escape=escape)[0]["path"] == path
     for proof, path in ('"say \\"x\\", y"', r"C:\in, old"), ('"say ""x"""', r"C:\\in, old"):
         assert read("csv", doubled, f"id,path\n2,{proof}\n", header=True)[0]["path"] == path
         assert not read.warnings

@@ -24,6 +24,10 @@ MAX_COLUMNS, MAX_ROW_LINES = 20_480, 1 << 20
 """The most fields and lines in one CSV row. They bound memory, because each field and line is a Python object."""
 _TOO_WIDE = f"the row has more than {MAX_COLUMNS:,} fields; check the line ends, or ingest the file as text"
 _MALFORMED = "malformed quoting ({}); correct the row, or set the option sep, quote or escape"
+_BACKSLASHES = (
+    "the two backslashes in {} may stand for one or two; set escape='\\' for one, as Spark writes it, or escape='{}' "
+    "for two"
+)
 _NUMERIC = re.compile(r"\s*[-+$€£]?\d[\d\s.,:/TZeE+%-]*")
 """A number, date or time."""
 
@@ -77,14 +81,13 @@ class Dialect:
             if error or "".join(fields).strip():
                 yield Row(line, text, fields, error)
 
-    def warn_of_backslashes(self, blocks: Iterable[bytes], warn: Callable[[str], None]) -> Iterator[bytes]:
-        """Yield blocks of CSV text unchanged, and warn once if a quoted field has an ambiguous double backslash."""
-        warned, count = False, "one, as Spark writes it" if self.backslash else "two"
+    def without_double_backslashes(self, blocks: Iterable[bytes]) -> Iterator[bytes]:
+        """Yield blocks of CSV text unchanged. Raises `InputError` at two backslashes in a quoted field, which are one
+        backslash if Spark wrote the file."""
         for block in blocks:
-            fields = re.findall(_quoted(self.quote).encode(), block) if not warned and b"\\" in block else ()
-            if any(b"\\\\" in field for field in fields):
-                warn(f"two backslashes within quotes are read as {count}; set the option escape to \\ or to the quote")
-                warned = True
+            fields = re.findall(_quoted(self.quote).encode(), block) if b"\\" in block else ()
+            if doubled := next((field for field in fields if b"\\\\" in field), None):
+                raise InputError(_BACKSLASHES.format(doubled[:60].decode(errors="replace"), self.quote))
             yield block
 
     def unescaped(self, line: str) -> str:

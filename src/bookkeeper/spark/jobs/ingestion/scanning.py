@@ -455,7 +455,7 @@ class Scanner:
         if layout.escape is None:
             backslash = self.escape_of(layout, part.file) == "\\"
             layout = replace(layout, dialect=replace(layout.dialect, backslash=backslash))
-            text = text if self.escape else layout.dialect.warn_of_backslashes(text, warn)
+            text = text if self.escape else layout.dialect.without_double_backslashes(text)
         if layout.doubt is not None and part.start.offset == layout.offset:
             raise layout.doubt
         batches = CsvReader(text, layout, self.options, part.start.line).batches()
