@@ -1,6 +1,6 @@
 """Ingest through Spark: what a source keeps between runs, times that cannot be stored, and dead letters."""
 
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
 
 import pytest
 
@@ -22,9 +22,24 @@ def test_later_files_follow_the_dialect_of_the_source(folder):
     folder.ingest({"1": "1,Köln\n".encode("cp1252")}, **options)
     (folder.source / "1").unlink()
     folder.ingest({"2": "2,a;b;c;d;e\n"}, **options)
-    with pytest.raises(JobError, match="3: the text looks like utf-8"):
-        folder.ingest({"3": "3,Köln\n"}, **options)
-    assert [each.row["_c1"] for each in folder.records()] == ["Köln", "a;b;c;d;e"]
+    folder.ingest({"3": "3,Köln\n".encode("utf-8-sig")}, **options)
+    assert [each.row["_c1"] for each in folder.records()] == ["Köln", "a;b;c;d;e", "Köln"]
+
+
+def test_the_options_that_stops_name_give_the_clean_rows_of_a_spreadsheet(folder):
+    sheet = "Sales\n\nitem;price;day\n;EUR;\ntea;12,5;31.01.2024\ncake;1.300,25;01.02.2024\nSumme;1.312,75;\n"
+    reading = {"header": "true", "inferSchema": "true"}
+    folder.ingest({"0.csv": "item;price;day\n"}, format="csv", typed=True, reading=reading)
+    choices = {"decimalSeparator": ",", "dateFormat": "d.M.yyyy", "unitsRow": "skip", "totalsRow": "skip"}
+    for name, value in choices.items():
+        with pytest.raises(JobError, match=f"{name}='?{value}"):
+            folder.ingest({"1.csv": sheet.encode("utf-16")}, format="csv", typed=True, reading=reading)
+        reading[name] = value
+    folder.ingest(format="csv", typed=True, reading=reading)
+    assert [each.row for each in folder.records()] == [
+        {"item": "tea", "price": 12.5, "day": date(2024, 1, 31)},
+        {"item": "cake", "price": 1300.25, "day": date(2024, 2, 1)},
+    ]
 
 
 @pytest.mark.parametrize("time", ["at", "coalesce(at)"], ids=["direct", "sql"])

@@ -72,7 +72,9 @@ def test_a_refused_file_stores_nothing_of_its_batch(folder):
     assert folder.json() == [{"debit": "100", "credit.eur": 'a "b"\r\nc'}, {"debit": "0", "credit.eur": "7,5"}]
     assert (report.rows, report.files, len(report.skipped)) == (2, 2, 2)
     assert "10.csv: skipped the title" in report.warnings[0]
-    again = folder.ingest({"9.csv": "more"}, **CSV)
+    with pytest.raises(JobError, match=r"9\.csv has changed since it was stored"):
+        folder.ingest({"9.csv": "more"}, **CSV)
+    again = folder.ingest(format="csv", reading={"changedFiles": "skip"})
     assert (again.rows, again.known_files, again.changed) == (0, 2, [str(folder.source / "9.csv")])
 
 
@@ -167,8 +169,10 @@ def test_parquet_keeps_precision_and_all_columns(folder, spark):
 @pytest.mark.long
 def test_sparks_readers_serve_other_options_and_formats(folder, spark):
     files = {"1.csv": "a;b\n1;2\n", "2.csv": "b,a\n4,3\n0,0,0\n6,5\n", "3.csv": "a\n7\n"}
-    report = folder.ingest(files, format="csv", reading={"header": "true", "mode": "DROPMALFORMED"})
-    assert "because of mode" in report.warnings[0]
+    reading = {"header": "true", "mode": "DROPMALFORMED"}
+    with pytest.raises(OptionError, match=r"mode needs Spark's own reader.*allowSparkReader=true"):
+        folder.ingest(files, format="csv", reading=reading)
+    folder.ingest(format="csv", reading=reading | {"allowSparkReader": "true"})
     folder.ingest({"4.deflate": zlib.compress(b"8\n")}, payload="struct(value as a, _metadata.file_name as file)")
     spark.sql("select '9' a").write.orc(str(folder.source / "day=1"))
     folder.ingest(format="orc")

@@ -228,20 +228,23 @@ SECTIONS = (
 
 INGEST_OPTIONS = {
     "Choosing files": {
-        "fileKind": "`logs`, `deliveries` or `cumulative`; the checkpoint remembers it. The default, `auto`, compares "
-                    "contents: a moved or copied file is skipped, an extended one continued, an edited one reported, "
-                    "and a new or replaced one stored",
+        "fileKind": "`logs`, `deliveries` or `cumulative`; the checkpoint remembers it. The default, `auto`, stores "
+                    "new files, continues growing ones, and stops at one that "
+                    "[may be new or a copy](reference/ingest.md#files-of-an-unstated-kind)",
         "fileIdentity": "With `fileKind=auto`: `path` makes every new path a new file, including copies that earlier "
-                        "runs skipped. `content` stores only the further rows of a file that starts with a stored one",
-        "changedFiles": "`store` stores an edited file in full. `accept` stores the new and corrected rows of a "
-                        "cumulative export. With `fileKind=auto`, `skip` also leaves out a file that seems to be the "
-                        "next log or export",
-        "skipCopies": "With `fileKind=auto`, `false` stores copies of stored files. With `logs`, it applies when "
-                      "a log starts with all of a rotation. By default, that rotation is skipped if it has 1 KiB of "
-                      "varied lines, unless the log was also moved since the last run. `true` skips it after a move "
-                      "too, and skips a shorter one without a move. `false` stores it once the log is written to",
-        "settleTime": "How long a file must be unchanged to count as complete. The default is 60 seconds for a file "
-                      "that has grown. For a new one it is zero, or one interval in continuous ingest",
+                        "runs skipped. `content` skips copies, and stores only the further rows of a file that starts "
+                        "with a stored one",
+        "changedFiles": "By default, an edited or replaced file stops the job. `store` stores it in full, and `skip` "
+                        "reports it. `accept` stores the new and corrected rows of a cumulative export",
+        "skipCopies": "Whether to skip or store a file that may be a copy, instead of stopping. With `logs`, it "
+                      "applies when a log starts with all of a rotation. By default, that rotation is skipped if it "
+                      "has 1 KiB of varied lines, unless the log was also moved since the last run. `true` skips it "
+                      "after a move too, and skips a shorter one without a move. `false` stores it once the log is "
+                      "written to",
+        "settleTime": "How long a file must be unchanged to count as complete. By default, an unfinished last line "
+                      "waits [while the file is open](reference/ingest.md#files-and-checkpoints), and for 60 seconds "
+                      "if the file has grown. A new file does not wait otherwise, except for one interval in "
+                      "continuous ingest",
         "recursiveFileLookup": "`true` reads all subdirectories, and takes no columns from their names",
         "pathGlobFilter": "A pattern for file names. If it ends in a suffix such as `.tmp`, those files are read too",
         "basePath": "The directory below which `name=value` adds a column; by default the source",
@@ -256,8 +259,10 @@ INGEST_OPTIONS = {
     },
     "Parsing": {
         "checkColumns": "`false` stores a file whose columns seem renamed or unrelated, with a warning",
-        "encoding, charset": "A legacy encoding, such as `windows-1252`. For mixed encodings, run once for each, with "
-                             "the same checkpoint and a `pathGlobFilter`",
+        "allowSparkReader": "`true` permits Spark's own reader, which may alter values",
+        "encoding, charset": "The encoding of files without a byte order mark, such as `windows-1252` or `utf-16-le`; "
+                             "by default UTF-8. It is not verified. For mixed encodings, run once for each, with the "
+                             "same checkpoint and a `pathGlobFilter`",
         "lineSep": "Text and JSON: the line separator",
         "wholetext": "Text: `true` stores each file as one record",
         "multiLine": "JSON: whether values span lines. By default this is detected",
@@ -269,6 +274,9 @@ INGEST_OPTIONS = {
         "comment": "CSV: the character that starts a line to ignore",
         "skipRows": "CSV: the number of lines to skip at the start of every file",
         "allowShortRows": "CSV: `true` reads missing last fields as null",
+        "unitsRow, totalsRow": "CSV: `skip` or `keep` a row of units below the header, or of totals at the end. By "
+                               "default it is a bad row",
+        "decimalSeparator": "CSV: `,` reads numbers such as `1.300,25`, and `.` those such as `1,300.25`",
         "nullValue": "CSV: the text that stands for null",
         "inferSchema": "CSV: `true` picks types that hold every value, so `01234` stays a string",
         "ignoreLeadingWhiteSpace, ignoreTrailingWhiteSpace": "CSV: `true` trims the fields",
@@ -364,8 +372,9 @@ units such as `64m` and `12h`."""
 _INGEST_INTRO = """
 ## Ingest
 
-[Ingest](pipelines/ingest.md) takes these options with `-o`, or in Python as `reading={...}`. Any other option hands
-the run to [Spark's own reader](reference/ingest.md#sparks-own-reader). So do Hadoop's `.deflate`, `.snappy` and `.lz4`
+[Ingest](pipelines/ingest.md) takes these options with `-o`, or in Python as `reading={...}`. Any other option needs
+`allowSparkReader=true`, and hands the run to [Spark's own reader](reference/ingest.md#sparks-own-reader). That reader is
+also needed for Hadoop's `.deflate`, `.snappy` and `.lz4`
 formats, Spark-specific Parquet types, and `_metadata` or `input_file_name()` in an expression."""
 
 

@@ -177,7 +177,7 @@ class RecordOptions:
 
 
 StrictOption = Annotated[
-    bool, typer.Option("--strict", help="Exit with 1 after a changed file or a warning. Use it with fileKind.")
+    bool, typer.Option("--strict", help="Exit with 1 after a warning, or a changed file that was skipped.")
 ]
 FollowOption = Annotated[
     bool, typer.Option("--follow", help="Keep running, and take new files and lines until Ctrl-C or SIGTERM.")
