@@ -524,6 +524,9 @@ class Run:
         """
         scanner, found = self._compare_between_rotations(checkpoint)
         listing, known, files, self._found = self._listing, checkpoint.state.files, self._rule.files, found
+        if self._would_infer_from_nothing(scanner, found.deliveries):
+            found.skipped |= {each.file.name: "it has no rows to infer types from" for each in found.deliveries}
+            found.deliveries = []
         found.warnings += self._hidden_topic() if found.deliveries else []
         stored, read = {each.name for each in known.values() if listing.skipped}, {file.name for file in files}
         excluded = {name: why for name, why in listing.skipped.items() if name not in read}
@@ -544,6 +547,11 @@ class Run:
             if each.survey.error is not None:
                 raise JobError(each.survey.error)
         return scanner
+
+    def _would_infer_from_nothing(self, scanner: Scanner, deliveries: Sequence[Delivery]) -> bool:
+        """Return whether headers alone would give a stream its schema, which would make every column text for good."""
+        infers_schema = self.shape.typed and self._stored is None and self._options.flag("inferSchema")
+        return infers_schema and not any(each.survey.error or scanner.has_rows(each.survey) for each in deliveries)
 
     def _is_unsettled(self, file: SourceFile, grown: bool) -> bool:
         if (settle := self._options.settle_time) is None:
