@@ -18,7 +18,7 @@ from bookkeeper.spark.errors import ExportError, JobError, OptionError
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.topics import Topics
 from tests.support import file_writers
-from tests.support.file_events import Source
+from tests.support.file_events import BY_CONTENT, Source
 from tests.support.scale import scaled
 from tests.support.waiting import wait_until
 
@@ -233,7 +233,8 @@ def test_random_file_events_and_schema_changes(folder, tmp_path, seed):
 
     def ingest():
         folder.source, folder.checkpoint = source.directory, source.checkpoint
-        return folder.ingest(**INFER)
+        reading = INFER["reading"] | BY_CONTENT
+        return folder.ingest(**INFER | {"reading": reading})
 
     for run in range(7):
         if run and rng.random() < 0.5:
@@ -351,6 +352,7 @@ def test_ingest_keeps_running(folder, spark):
         assert folder.payloads("s") == list(lines)
 
     log, options = folder.source / "app.log", {"checkpoint": str(folder.checkpoint), "interval": 0.2}
+    options["reading"] = {"fileKind": "logs"}
     folder.source.rmdir()
     running = bookkeeper.spark.start_ingest(spark, folder.where, "s", str(folder.source), **options)
     folder.source.mkdir()
