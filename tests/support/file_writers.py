@@ -114,7 +114,7 @@ def draw(disk):
     rng = disk.rng
     by_content = {"fileIdentity": "content", "changedFiles": "store"}
     return rng.choice([
-        ([uploader(disk, "orders"), uploader(disk, "returns")], {}),
+        ([uploader(disk, "orders"), uploader(disk, "returns")], {"skipCopies": "true"}),
         ([uploader(disk, "orders"), exporter(disk, "sales")], {"changedFiles": "store", "skipCopies": "true"}),
         ([uploader(disk, "orders"), exporter(disk, "sales"), copier(disk, "notes")], by_content),
         ([exporter(disk, "sales", equal_days=True), uploader(disk, "orders")], {"fileIdentity": "path"}),

@@ -373,9 +373,9 @@ _INGEST_INTRO = """
 ## Ingest
 
 [Ingest](pipelines/ingest.md) takes these options with `-o`, or in Python as `reading={...}`. Any other option needs
-`allowSparkReader=true`, and hands the run to [Spark's own reader](reference/ingest.md#sparks-own-reader). That reader is
-also needed for Hadoop's `.deflate`, `.snappy` and `.lz4`
-formats, Spark-specific Parquet types, and `_metadata` or `input_file_name()` in an expression."""
+`allowSparkReader=true`, and hands the run to [Spark's own reader](reference/ingest.md#sparks-own-reader). That reader
+also takes Hadoop's `.deflate`, `.snappy` and `.lz4` formats, Spark-specific Parquet types, and `_metadata` or
+`input_file_name()` in an expression."""
 
 
 def reference_page() -> str:

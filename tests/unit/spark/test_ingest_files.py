@@ -323,7 +323,7 @@ def test_short_rows_and_late_unnamed_columns(read):
 
 def test_the_escape_character_is_decided_for_the_source(read):
     doubled = 'id,path\n1,"C:\\\\in, old"\n'
-    with pytest.raises(JobError, match="f0: the two backslashes in .* may stand for one or two; set escape="):
+    with pytest.raises(JobError, match=r"f0: the two backslashes in .* may stand for one or two; set escape="):
         read("csv", doubled, header=True)
     for escape, path in ("\\", r"C:\in, old"), ('"', r"C:\\in, old"):
         assert read("csv", doubled, header=True, escape=escape)[0]["path"] == path

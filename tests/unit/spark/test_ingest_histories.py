@@ -68,7 +68,7 @@ def test_without_options_a_history_is_stored_exactly_or_stops_before_any_harm(tm
         else:
             file_writers.check(disk, source.rows)
         shutil.rmtree(root)
-    assert all("fileKind=" in each for each in stops)
+    assert all("fileKind=" in each or "skipCopies=" in each for each in stops)
     assert 0 < len(stops) <= seed
 
 
@@ -234,11 +234,16 @@ def test_a_replaced_file_is_left_out_on_request(folder):
         folder.run(changedFiles="yes")
 
 
-def test_an_overwrite_with_equal_content_is_reported(folder):
+@pytest.mark.parametrize(
+    ("choice", "count"), [({"skipCopies": "true"}, 1), ({"changedFiles": "store", "skipCopies": "false"}, 2)]
+)
+def test_an_overwrite_with_equal_content_needs_a_choice(folder, choice, count):
     folder.write({"f": "tea\n"}, age=100)
     folder.run()
-    assert "f was written again" in folder.run({"f": "tea\n"})
-    assert (folder.run(), folder.rows) == ("", ["tea"])
+    assert "may still be written to" in folder.run({"f": "tea\n"}, settle=3600)
+    assert "f was written again with the stored content, so it may be new or a copy" in folder.stop()
+    folder.run(**choice)
+    assert (folder.run(), folder.rows) == ("", ["tea"] * count)
 
 
 def test_a_checkpoint_of_format_2_continues(folder, tmp_path):

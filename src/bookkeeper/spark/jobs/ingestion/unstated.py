@@ -1,6 +1,7 @@
 """The rule for files of an unstated kind. It decides what the files prove, and stops the run at anything else.
 
-1. A file that equals or extends what was stored under its name is that file. Only its further rows are new.
+1. A file that extends what was stored under its name is that file. Only its further rows are new. One that was written
+   again with the same content may be new or a copy. `skipCopies` says which; without it the run stops.
 2. A file with the content and time of a stored file that has gone is that file, moved.
 3. A file that equals another, is its beginning or starts with all of it may be new or a copy. The options
    `fileIdentity` and `skipCopies` say which; without them the run stops.
@@ -38,6 +39,10 @@ COMPARED_FILES = 20
 _NEW_OR_COPY = (
     "{} {} {}, so it may be new or a copy; set fileKind=deliveries if every new name is new data, fileKind=logs if the "
     "files are rotated logs, fileKind=cumulative if each export repeats the last, or {}"
+)
+_REWRITTEN = (
+    "{} was written again with the stored content, so it may be new or a copy; set skipCopies=true to leave it out, or "
+    "changedFiles=store and skipCopies=false to store it"
 )
 _LEAVE_OUT = "fileIdentity=content to store only the rows that such a file adds"
 _REMOVE = "remove the file if it is a copy"
@@ -120,13 +125,28 @@ class UnstatedFiles(Rule):
         old = self._checkpoint[key]
         if old.digest == survey.whole.digest:
             self._claim(key, survey.file)
-            self._handle_repeat(key, survey)
+            if self._may_reuse_name(old, survey):
+                self._stop_at_repeat(survey)
+            else:
+                self._handle_repeat(key, survey)
             return True
         grown = old.digest in survey.resumes and self._is_missing(key) and self._tails
         if grown and self._identity != "content":  # by content, another file may have these rows too
             self._extend(key, old, survey)
             return True
         return False
+
+    def _may_reuse_name(self, old: FileRecord, survey: Survey) -> bool:
+        """Return whether a file was written again with its stored content, and no option says what that means."""
+        undeclared = self._identity == "auto" and self._scanner.options.skip_copies is None
+        rewritten = old.modified != survey.file.modified and old.state in STORED_STATES
+        return undeclared and rewritten and self._scanner.has_rows(survey)
+
+    def _stop_at_repeat(self, survey: Survey) -> None:
+        if self._is_busy(survey):  # it may be about to grow
+            self._found.skipped[survey.file.name] = UNSETTLED
+        else:
+            self._stop(_REWRITTEN, survey.file.name)
 
     def _follow_move(self, survey: Survey) -> bool:
         """Handle a file that has the content and time of a stored file that is missing. Return whether it has."""
