@@ -96,7 +96,7 @@ class ValueSummary:
         `lines` has the line of each row. `shapes` has a regular expression for each kind with a date or time pattern.
         """
         sample = self.texts = self.texts or TextSample()
-        if sample.is_full or self._has_codes:
+        if self._is_certainly_text(sample):
             return
         left = texts.drop_null()
         sample.values += len(left)
@@ -115,8 +115,11 @@ class ValueSummary:
             self.kinds.setdefault(kind := self._add_plain(text), origin)
             if kind == "text":
                 sample.add(text, each["counts"].as_py(), locate)
-            if sample.is_full or self._has_codes:
+            if self._is_certainly_text(sample):
                 return
+
+    def _is_certainly_text(self, sample: TextSample) -> bool:
+        return sample.is_full or self._has_codes
 
     def refusal(self, column: str) -> str | None:
         """Return why a CSV column that seems to hold numbers or dates would become text, and the remedy."""
