@@ -66,7 +66,8 @@ def small_chunks(monkeypatch):
 
 
 SAVED_AS = {
-    **{name: lambda text, name=name: text.encode(name) for name in ("utf-8-sig", "utf-16", "utf-16-be", "utf-32")},
+    **{name: lambda text, name=name: text.encode(name) for name in ("utf-8-sig", "utf-16", "utf-32")},
+    "utf-16-be": lambda text: f"\ufeff{text}".encode("utf-16-be"),
     **{each.__name__: lambda text, each=each: each.compress(text.encode("utf-16")) for each in (gzip, bz2, lzma)},
     "crlf": lambda text: text.replace("\n", "\r\n"),
     "cr": lambda text: text.replace("\n", "\r"),
@@ -114,7 +115,7 @@ def test_csv_layouts_give_the_same_rows(read, text, delimiter):
         ("a;b\n1;2\n", {"sep": ","}, [{"a;b": "1;2"}]),
         ("tags\na|b|c\na|b|c\n", {"skipRows": 0}, [{"tags": "a|b|c"}] * 2),
         ("Sales, May\na;b\n" + "x;1,5\n" * 20, {}, [{"a": "x", "b": "1,5"}] * 20),
-        (",v\nx,y\nz,1\n", {}, [{"_c0": "x", "v": "y"}, {"_c0": "z", "v": "1"}]),
+        (",v\nx,y\nz,1\n", {"unitsRow": "keep"}, [{"_c0": "x", "v": "y"}, {"_c0": "z", "v": "1"}]),
         (",v\n0,x\n", {}, [{"_c0": "0", "v": "x"}]),
         ("#,a,a\n#1,2,3\n", {}, [{"#": "#1", "a1": "2", "a2": "3"}]),
         ('a,b\n"say \\"x\\",\n\\"y",\\\\host\n', {}, [{"a": 'say "x",\n"y', "b": "\\\\host"}]),
@@ -142,7 +143,7 @@ def test_random_standard_csv_round_trips(read):
         writer = csv.DictWriter(out := io.StringIO(), names, delimiter=rng.choice(",;\t|"))
         writer.writeheader()
         writer.writerows(rows)
-        assert read("csv", out.getvalue(), header=True) == rows
+        assert read("csv", out.getvalue(), header=True, encoding="utf-8") == rows
 
 
 @pytest.mark.parametrize(
@@ -183,13 +184,22 @@ def test_refusals_name_file_line_and_cause(read, format, content, message):
         read(format, content, **{"header": True} if format == "csv" else {})
 
 
-def test_doubtful_rows_are_kept_with_a_warning(read):
-    assert len(read("csv", CLEAN + "Total,,15.50\n")) == 4
-    header, total = read.warnings
-    assert "line 1 looks like a header" in header
-    assert "line 4 looks like a totals row" in total
-    read("csv", CLEAN, header=True, skipRows=1)
-    assert "line 2 looks like data" in read.warnings[0]
+@pytest.mark.parametrize(
+    ("text", "options", "message", "choice", "count"),
+    [
+        (CLEAN, {}, "line 1: this looks like a header; set header=true", {"header": False}, 3),
+        ("name,town\nAl,Rome\n", {}, "line 1: this looks like a header", {"header": True}, 1),
+        ("\n1,tea\n2,cake\n", {"header": True}, "line 2: this looks like data.*skipRows=1", {"skipRows": 1}, 1),
+        ("Sales\n\nitem\ntea\n", {"header": True}, "line 1: this may be a title; set skipRows=2", {"skipRows": 2}, 1),
+    ],
+)
+def test_a_first_row_that_may_be_misread_needs_a_choice(read, text, options, message, choice, count):
+    with pytest.raises(JobError, match=message):
+        read("csv", text, **options)
+    assert (len(read("csv", text, **options, **choice)), read.warnings) == (count, [])
+
+
+def test_a_line_of_text_keeps_bytes_that_are_not_utf_8(read):
     assert read("text", b"a\n\n\xff\n") == [b"a", b"", b"\xff"]
     assert "line 3 is not UTF-8" in read.warnings[0]
 
@@ -284,15 +294,15 @@ def test_a_file_that_grows_during_the_run_is_refused(tmp_path):
         list(Scanner(options).batches(file, pa.schema([]), pytest.fail))
 
 
-def test_partition_values_of_text_columns_keep_leading_zeros(tmp_path):
+def test_partition_values_of_codes_and_text_columns_keep_leading_zeros(tmp_path):
     for code in "007", "x":
-        directory = tmp_path / f"month=03/ZIP=01234/code={code}"
+        directory = tmp_path / f"month=03/ZIP=01234/Shop=07/code={code}"
         directory.mkdir(parents=True)
         (directory / "a.json").write_text("{}")
     options = ReaderOptions("json", {})
-    first, _ = Listing(str(tmp_path), options, "", {"zip"}).files
+    first, _ = Listing(str(tmp_path), options, "", {"shop"}).files
     (batch,) = Scanner(options).batches(first, pa.schema([]), print)
-    assert batch[TEXT].to_pylist() == [b'{"month":3,"ZIP":"01234","code":"007"}']
+    assert batch[TEXT].to_pylist() == [b'{"month":3,"ZIP":"01234","Shop":"07","code":"007"}']
 
 
 def test_a_row_of_many_lines_is_limited(read, monkeypatch):
@@ -313,8 +323,10 @@ def test_short_rows_and_late_unnamed_columns(read):
 
 def test_the_escape_character_is_decided_for_the_source(read):
     doubled = 'id,path\n1,"C:\\\\in, old"\n'
-    assert read("csv", doubled, header=True)[0]["path"] == r"C:\\in, old"
-    assert "option escape" in read.warnings[0]
+    with pytest.raises(JobError, match=r"f0: the two backslashes in .* may stand for one or two; set escape="):
+        read("csv", doubled, header=True)
+    for escape, path in ("\\", r"C:\in, old"), ('"', r"C:\\in, old"):
+        assert read("csv", doubled, header=True, escape=escape)[0]["path"] == path
     for proof, path in ('"say \\"x\\", y"', r"C:\in, old"), ('"say ""x"""', r"C:\\in, old"):
         assert read("csv", doubled, f"id,path\n2,{proof}\n", header=True)[0]["path"] == path
         assert not read.warnings
@@ -370,14 +382,25 @@ def test_the_bom_of_a_concatenated_file_is_no_data(read, header):
 
 
 @pytest.mark.parametrize("format", ["csv", "json", "text"])
-@pytest.mark.parametrize(("actual", "named"), [("utf-8", "cp1252"), ("utf-16-le", "cp1252"), ("utf-8", "utf-16-le")])
-def test_a_file_in_another_encoding_is_refused(read, small_chunks, format, actual, named):
-    text = '["Köln"]\n' * 2
-    expected = read(format, text)
-    for right in named, "utf-8-sig":
-        assert read(format, text.encode(right), encoding=named) == expected
-    with pytest.raises(JobError, match=f"f0: the text looks like {actual}, not {named}"):
-        read(format, text.encode(actual), encoding=named)
+@pytest.mark.parametrize("named", ["cp1252", "utf-16-le", "utf-16-be", "utf-32-le"])
+def test_text_follows_its_byte_order_mark_or_else_the_named_encoding(read, small_chunks, format, named):
+    text, options = '["Köln"]\n' * 2, {"header": False}
+    expected = read(format, text, **options)
+    for actual in named, "utf-8-sig", "utf-16":
+        assert read(format, text.encode(actual), encoding=named, **options) == expected
+    if named != "cp1252":
+        with pytest.raises(JobError, match=r"f0, line 1: the text contains NUL.*encoding=utf-16-le"):
+            read(format, text.encode(named), **options)
+
+
+def test_a_named_encoding_is_trusted(read):
+    assert read("text", "Ã¶\n".encode("cp1252"), encoding="cp1252") == ["Ã¶".encode()]
+    assert read("text", "a\nb\0c\n", encoding="utf-8") == [b"a", b"b\0c"]
+    for encoding in "utf-8", "utf-16":
+        with pytest.raises(JobError, match="line 2: the text contains NUL"):
+            read("text", "a\nb\0c\n".encode(encoding))
+    with pytest.raises(JobError, match="name the byte order too, as in utf-16-le"):
+        read("text", "a\n".encode("utf-16-le"), encoding="utf-16")
 
 
 def test_empty_arrays_and_objects_fix_no_type(tmp_path):
