@@ -64,9 +64,10 @@ class Display:
             try:
                 from . import connect_values
                 from . import registry as client
+                from .plan import RegistryAccess
 
                 self._wrappers = connect_values.Wrappers()
-                self._registry = client.Registry(client.RegistryAccess(registry, topic)) if registry else None
+                self._registry = client.Registry(RegistryAccess(registry, topic)) if registry else None
             except ImportError as error:
                 raise OptionError(
                     f"decoding needs the package {error.name}: {install_hint('arrow,registry')}"

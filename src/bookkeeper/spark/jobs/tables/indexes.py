@@ -24,7 +24,8 @@ from .key_kinds import Comparison
 from .keys import IDENTITY, Keys
 from .layout import TableFile, version_of
 from .ordering import SOURCE
-from .registry import RegistryAccess, connected
+from .plan import RegistryAccess
+from .registry import connected
 from .rows import RowReader, read_parquet
 
 log = logging.getLogger(__name__)

@@ -23,7 +23,8 @@ from .formats import DataFile
 from .key_kinds import FRAMED, Comparison, KeyKind, are_comparable, changes_among, is_renamed
 from .keys import Keys
 from .layout import FILE_BYTES, packed, total_size
-from .registry import RegistryAccess, connected
+from .plan import RegistryAccess
+from .registry import connected
 from .rows import RowReader, with_members
 from .state import State
 from .table import Table

@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 from ....version import install_hint
 from ...errors import MissingRequirementError, OptionError
 from .doubts import cases_for
-from .registry import RegistryAccess
 
 APPEND, LATEST = "append", "latest"
 COPY_ON_WRITE, MERGE_ON_READ = "copy-on-write", "merge-on-read"
@@ -56,6 +55,14 @@ def parse_fields(text: str) -> set[str]:
         if name in ("_key", "_partition", "_offset", "_timestamp", "_txid", "_deleted", "_headers"):
             raise OptionError(f"cannot omit {name}, which describes the record; name a field of its value")
     return names
+
+
+class RegistryAccess(NamedTuple):
+    """What a process needs to decode the records of one topic."""
+
+    settings: Mapping[str, str]
+    """Those of Confluent's `SchemaRegistryClient`, as text."""
+    topic: str
 
 
 @dataclass(frozen=True)

@@ -9,17 +9,16 @@ An id is unique only within one of the registry's contexts. The registry finds t
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import closing, contextmanager, nullcontext
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any
 
 from .... import SchemaError
 from ...errors import OptionError
 from .failures import RegistryRefusalError, RegistryUnavailableError
-
-if TYPE_CHECKING:  # a plan is checked before Arrow is known to be installed
-    from .logical_types import Decoder
+from .logical_types import Decoder
+from .plan import RegistryAccess
 
 FRAME_BYTES = 5
 """Confluent's framing: a zero byte, then the schema id as a big-endian 32-bit integer."""
@@ -28,14 +27,6 @@ _NUMBERS = ("timeout", "max.retries", "retries.wait.ms", "retries.max.wait.ms", 
 _DEFAULTS = {"timeout": "30", "max.retries": "0"}
 """The job retries whole batches, so the client need not."""
 _CONTEXT = re.compile(r":\.[^:]+:")
-
-
-class RegistryAccess(NamedTuple):
-    """What a process needs to decode the records of one topic."""
-
-    settings: Mapping[str, str]
-    """Those of Confluent's `SchemaRegistryClient`, as text."""
-    topic: str
 
 
 class Decoded(Enum):

@@ -46,7 +46,8 @@ from .layout import DATA, TableFile, new_name, staged_path
 from .long_values import LongValues
 from .naming import Naming
 from .ordering import Place
-from .registry import RegistryAccess, connected
+from .plan import RegistryAccess
+from .registry import connected
 from .rows import RowReader, read_staged, with_members, within, write_staged
 from .sightings import Sightings
 from .statistics import columns_with_nans, count_nans, footer_columns, statistics_of
