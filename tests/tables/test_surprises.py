@@ -116,6 +116,16 @@ def test_an_overwritten_commit_that_a_checkpoint_has_is_not_repeated(delta, dele
     assert delta.rows("n") == [(1,), (2,), (3,), (4,)]
 
 
+def test_a_statement_before_an_overwritten_commit_is_not_taken_for_lost(delta):
+    step(delta, ("a", {"n": 1}))
+    DeltaOwner(delta.table).set(appendOnly="false")
+    step(delta, ("a", {"n": 2}))
+    DeltaTable(delta.table).create_checkpoint()
+    overwrite(delta.table)
+    step(delta, ("b", {"n": 3}))
+    assert delta.rows("n") == [(2,), (3,)]
+
+
 def test_overwritten_dead_letters_are_delivered_again(delta):
     delta.send_values({"n": 1}, b"bad")
     delta.follow(partial(overwrite, delta.letters), dead_letters=delta.letters)

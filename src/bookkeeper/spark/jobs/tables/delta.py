@@ -13,6 +13,7 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
+from itertools import takewhile
 from typing import Any
 
 import pyarrow as pa
@@ -43,7 +44,7 @@ from .columns import (
 from .conversions import YEARS_1_TO_9999
 from .deletion_vectors import read_vector, write_vectors
 from .delta_history import CLEANED, DeltaHistory
-from .delta_log import LOG, PARENT_KEY, Action, DeltaLog, Gap, as_json, parsed
+from .delta_log import LOG, PARENT_KEY, Action, DeltaLog, Entry, Gap, as_json, parsed
 from .delta_store import DeltaStore
 from .exchange import RowNumbers
 from .failures import CommitConflictError
@@ -175,14 +176,32 @@ class DeltaFormat(TableFormat):
         self._synced = self._number
 
     def check_commits(self, *, replays: bool) -> int | None:
-        lost = self._log.lost_statement(self._head, self._checkpoint.version)
+        lost = self._lost_statement(self._head, self._checkpoint.version)
         if (gap := self._log.first_gap(self._head, self._checked or self._checkpoint.version)) is not None:
             before = DeltaTable(self.name, version=gap.number - 1, storage_options=self._store.options())
             if before.transaction_version(VERSION_KEY) != gap.parent:
                 self._roll_back(gap, before, replays=replays)
-            lost = self._log.lost_statement(self._log.read(gap.number - 1), gap.parent) or lost
+            lost = self._lost_statement(self._log.read(gap.number - 1), gap.parent) or lost
         self._checked = self._checkpoint.version
         return lost
+
+    def _lost_statement(self, head: Entry | None, version: int) -> int | None:
+        """Return the commit that has overwritten the job's commit `version`, if it would have changed the table.
+
+        Readers see the job's commit. If the log lacks it, they get it from a checkpoint, which the job wrote at that
+        commit. So the first snapshot that has it is that of the other commit, which readers miss.
+        """
+        entries = self._log.in_place_of(head, version)
+        if not any(each.changes_table for each in entries):
+            return None
+        with_commit = list(takewhile(lambda each: self._version_at(each.number) == version, entries))
+        if with_commit and with_commit[-1].changes_table:
+            return with_commit[-1].number
+        return None
+
+    def _version_at(self, number: int) -> int | None:
+        table = DeltaTable(self.name, version=number, storage_options=self._store.options())
+        return table.transaction_version(VERSION_KEY)
 
     def _roll_back(self, gap: Gap, before: DeltaTable, *, replays: bool) -> None:
         """Restore the version before a gap, as Spark's RESTORE would. The job then reads the later records again."""

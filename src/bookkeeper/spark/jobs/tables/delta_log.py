@@ -141,19 +141,14 @@ class DeltaLog:
             child = Gap(entry.number, int(entry.info[PARENT_KEY]), changed)
         return child if child is not None and child.parent and entry.number == 0 else found
 
-    def lost_statement(self, head: Entry | None, version: int) -> int | None:
-        """Return the first commit that changes the table, of those where the job's commit `version` should be.
-
-        The caller knows that readers see that commit. If the log lacks it, they get it from a checkpoint, and so miss
-        the commit that has overwritten it.
-        """
-        found = None
+    def in_place_of(self, head: Entry | None, version: int) -> list[Entry]:
+        """Return the owner's commits where the job's commit `version` should be, newest first, if the log lacks it."""
+        found: list[Entry] = []
         for entry in takewhile(lambda each: not each.is_restore, self.lineage(head)):
             if entry.version:
-                return found if entry.version < version else None
-            if entry.changes_table:
-                found = entry.number
-        return None
+                return found if entry.version < version else []
+            found.append(entry)
+        return []
 
     def last_state(self, last: int) -> str | None:
         """Return the newest state in the log, even if a RESTORE has undone it."""
