@@ -7,6 +7,7 @@ import pytest
 from bookkeeper.spark.errors import JobError, OptionError
 from tests.support.tables import UPDATES, query
 
+from .outside.delta_owner import DeltaOwner
 from .test_change_events import OPTIONS, event, wrapped
 from .test_owners import roll_back, version
 
@@ -127,6 +128,13 @@ def test_a_table_remembers_an_accepted_change_of_columns(delta, case):
         delta.run(accept=["added:other", f"other-topic/{case}"], **OPTIONS)
     delta.run(accept=case, **OPTIONS)
     delta.send(change("items", "c", 2, id=2, name="late"), partition=1)
+    assert delta.run(**OPTIONS).records == 1
+
+
+def test_an_owners_file_before_the_first_batch_is_no_change_of_columns(delta):
+    delta.run(**OPTIONS)
+    DeltaOwner(delta.table).rewrite(query(delta.table))
+    delta.send(change("items", "c", 1, id=1))
     assert delta.run(**OPTIONS).records == 1
 
 

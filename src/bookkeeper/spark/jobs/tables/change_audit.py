@@ -46,7 +46,7 @@ class ChangeAudit:
         known = SourceTables()
         if state.truncation is not None:
             known = known.with_truncations(self.order, [(name, state.truncation) for name in self._own_topics()])
-        if rows and self.table.format.file_count():
+        if rows and self._has_older_rows():
             first = in_order(self.order, rows, lambda each: each.first)[0]
             columns = tuple(filter(self._may_have_had, first.columns))
             known = known.with_sightings(
@@ -89,6 +89,12 @@ class ChangeAudit:
                 raise self.table.stop_for([_parent_doubt(parent, part)])
         return state
 
+    def _has_older_rows(self) -> bool:
+        """Return whether an earlier release, which keeps no `started_ms`, may have stored some of the rows."""
+        state = self.table.state
+        is_older = state.offset is not None and state.started_ms is None
+        return is_older and self.table.format.file_count() > 0
+
     def _own_topics(self) -> dict[str, Sequence[str]]:
         return {name: topics for each in self.staged for name, topics in each.sightings.own_topics.items()}
 
@@ -99,7 +105,7 @@ class ChangeAudit:
             return sources.unlabelled if SOURCE_TABLE in table.names else None
         if sources.unlabelled is not None:
             return sources.unlabelled
-        if not table.format.file_count():
+        if not self._has_older_rows():
             return min(sources.with_rows, default=None)
         if len(sources.tables) != 1:
             return None
