@@ -9,7 +9,7 @@ from pyspark.sql.pandas.types import from_arrow_schema
 
 from bookkeeper.spark.writing import writers
 from bookkeeper.spark.writing.partitioning import Partitioner
-from bookkeeper.spark.writing.record_fields import count_unmarked_deletions, rows_of
+from bookkeeper.spark.writing.record_fields import rows_of
 from bookkeeper.spark.writing.sink_options import Delivery, SinkOptions
 from bookkeeper.spark.writing.tasks import UNCOUNTED, Batch
 
@@ -31,11 +31,10 @@ async def write(namespace, *partitions, query=None, overwrite=False, properties=
         await task.begin()
         try:
             await task.add(await topics.split(rows_of(rows, layout, options.stream)))
-            result = replace(await task.finish(number), unmarked_deletions=count_unmarked_deletions(rows, layout))
+            result = await task.finish(number)
             messages.append(replace(result, origin=origin, topics=topics.partitions))
         finally:
             await task.abort()
-    writers._log_results(options, layout, messages)
     if options.delivery is Delivery.EXACTLY_ONCE:
         await writers._commit(namespace, options, layout, overwrite, batch.epoch, options.fingerprint, messages)
 

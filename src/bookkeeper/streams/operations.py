@@ -508,6 +508,7 @@ class Streams(HidesInternals, deprecated="offloads release_offloaded segment_sto
         staging: Staging | str | None = None,
         reset: bool = False,
         supersede: bool = False,
+        force: bool = False,
         lock_timeout: float | None = 30.0,
     ) -> Published:
         """Append closed ledgers to streams as segments, all or none and exactly once.
@@ -519,6 +520,7 @@ class Streams(HidesInternals, deprecated="offloads release_offloaded segment_sto
         - `reset`: let another query take the sink over with its own epochs. A key without a query id may then also
           repeat an epoch with another fingerprint, or use a lower epoch.
         - `supersede`: atomically truncate the streams' existing records. `purge` or `truncate` deletes their ledgers.
+        - `force`: with `supersede`, also truncate records that a subscriber has not acknowledged.
         - `lock_timeout`: seconds to wait for each stream's writer to leave; None waits indefinitely.
 
         Segments without transaction ids get the current time, or the stream's highest id if that is higher. A publish
@@ -529,12 +531,14 @@ class Streams(HidesInternals, deprecated="offloads release_offloaded segment_sto
         `EpochConflictError`, `TxidOrderError`, `EndOfStreamError`, `NotOwnerError`, `StagingLostError`,
         `StreamNotFoundError`, `SegmentLimitError`, `IncorrectParameterError` (a ledger differs from its draft),
         `RecordTooLarge` (too many segments without a key or with `supersede`), `Unsupported` (old segments that cannot
-        be truncated).
+        be truncated), `UnsafeOperationError` (unacknowledged records without `force`).
         """
         by_name = {self.context.logs.paths(name).name: tuple(some) for name, some in drafts.items()}
         run = staging if staging is None or isinstance(staging, str) else staging.path
         publisher = Publisher(self.context)
-        done = await publisher.publish(by_name, key, run, reset=reset, lock_timeout=lock_timeout, supersede=supersede)
+        done = await publisher.publish(
+            by_name, key, run, reset=reset, lock_timeout=lock_timeout, supersede=supersede, force=force
+        )
         if key is not None:
             try:
                 await Collector(self.context).collect_sink(key.sink)

@@ -413,6 +413,14 @@ class Stream:
                 return sorted(name for name, at in behind.items() if at is None or at < ends[-1])
         return []
 
+    async def refuse_overwrite_of_unread(self, before: DLSN) -> None:
+        """Raise `UnsafeOperationError` if a subscriber has not read all the records that an overwrite replaces."""
+        if names := await self.overtaken(before):
+            raise UnsafeOperationError(
+                f"this overwrites records of {self.name} that these subscribers have not read: {', '.join(names)}. "
+                "Let them catch up, or pass force=True (in Spark, the option overwriteUnread=true)"
+            )
+
     async def warn_of_unread(self, before: DLSN) -> None:
         """Name the subscribers that a truncation passes, which the user has decided on."""
         with suppress(BookKeeperError):

@@ -161,6 +161,7 @@ class Namespace(ClosedAtExit, NamespaceCalls):
         staging: Staging | str | None = None,
         reset: bool = False,
         supersede: bool = False,
+        force: bool = False,
         lock_timeout: float | None = 30.0,
         timeout: float | None = None,
     ) -> Published:
@@ -170,7 +171,7 @@ class Namespace(ClosedAtExit, NamespaceCalls):
         """
         run = staging._staging if isinstance(staging, Staging) else staging
         publishing = self._namespace.publish_segments(
-            drafts, key, staging=run, reset=reset, supersede=supersede, lock_timeout=lock_timeout
+            drafts, key, staging=run, reset=reset, supersede=supersede, force=force, lock_timeout=lock_timeout
         )
         return self._call(publishing, timeout)
 

@@ -152,16 +152,37 @@ async def test_a_query_retires_a_topic(namespace, deleted):
     assert firsts(await query.partitions(end, await query.latest_offset(end, limited=False))) == {"t/0": 0}
 
 
-async def test_extra_columns_are_ignored_on_request_and_otherwise_reported(namespace, caplog):
+async def test_extra_columns_are_ignored_on_request_and_otherwise_refused(namespace):
     rows = {"key": ["k"], "value": ["v"], "id": [5], "stream": ["ignored"]}
     await write(namespace, rows, topic="t", rowMode="kafka")
     await write(namespace, rows, topic="u", rowMode="typed")
     await write(namespace, rows, stream="plain")
-    assert (await contents(namespace), "Avro" in caplog.text) == ([[(b"k", b"v")]], False)
+    with pytest.raises(OptionError, match=r"would ignore: id, stream\. Set rowMode=kafka"):
+        await write(namespace, rows, topic="t")
+    assert await contents(namespace) == [[(b"k", b"v")]]
     await write(namespace, rows, stream="u")
-    assert "extra columns id, stream. Set rowMode=kafka" in caplog.text
+    assert [each.row["id"] for each in await records(namespace, "u/0")] == [5, 5]
     with pytest.raises(OptionError, match="needs a column value"):
         await write(namespace, {"id": [1]}, topic="t", rowMode="kafka")
+
+
+@pytest.mark.parametrize(
+    ("columns", "target"),
+    [
+        ({"offset": [7]}, {"stream": "a"}),
+        ({"offset": [7]}, {"topic": "t"}),
+        ({"partition": [7]}, {"stream": "a"}),
+        ({"partition": ["north"]}, {"stream": "a"}),
+        ({"stream": ["Rhine"]}, {"topic": "t"}),
+    ],
+)
+async def test_the_sink_refuses_a_column_that_it_would_drop(namespace, columns, target):
+    rows = {"value": ["v"], **columns}
+    with pytest.raises(OptionError, match=f"the column {min(columns)} .*rowMode=typed"):
+        await write(namespace, rows, **target)
+    await write(namespace, rows, rowMode="typed", **target)
+    (stored,) = await records(namespace, "a" if "stream" in target else "t/0")
+    assert stored.row == {name: values[0] for name, values in rows.items()}
 
 
 async def test_offsets_have_kafkas_form(namespace):

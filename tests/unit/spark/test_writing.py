@@ -234,12 +234,13 @@ async def test_a_new_stream_has_keys_if_its_first_rows_do(namespace: Namespace) 
 
 async def test_an_unkeyed_stream_refuses_keys(namespace: Namespace) -> None:
     await write(namespace, 0, ("a", Fields("value", [b"x"])))
-    await write(namespace, 1, ("a", Fields("value", [b"y"], [None], [()], [7])))
+    await write(namespace, 1, ("a", Fields("value", [b"y"], [None], [()], [None])))
     assert await contents(namespace, "a") == [b"x", b"y"]
     assert await namespace.codec("a") is Codec.RAW
     for fields, why in (
         (Fields("value", [b"x"], [b"k"]), "rows have a key"),
         (Fields("value", [b"x"], None, [[("h", None)]]), "rows have a key"),
+        (Fields("value", [b"x"], None, None, [7]), "cannot store the column timestamp"),
         (Fields("value", [b"x", None]), "1 rows have null for value"),
     ):
         with pytest.raises(OptionError, match=why):
@@ -323,13 +324,13 @@ def test_a_column_is_a_sequence() -> None:
 
 
 @pytest.mark.parametrize("options", [{}, {"timestampColumn": "timestamp"}, {"delivery": "at-least-once"}])
-async def test_event_times_that_spark_cannot_read_back_cause_one_warning(namespace, caplog, options):
+async def test_event_times_that_spark_cannot_read_back_are_refused(namespace, options):
     def rows(*times):
         return {"timestamp": pa.array(times, pa.timestamp("ms", "UTC")), "value": ["x"] * len(times)}
 
     year_10000 = 253_402_300_800_000
     await sink.write(namespace, rows(0, None, year_10000 - 1), **options)
-    assert "event time" not in caplog.text
-    await sink.write(namespace, rows(-1, 5, None), rows(year_10000), **options)
-    assert caplog.text.count("stream a: the event time of 2 rows is outside the years 1970 to 9999") == 1
-    assert len(await sink.records(namespace)) == 7
+    for time in -1, year_10000:
+        with pytest.raises(OptionError, match="event time is outside the years 1970 to 9999"):
+            await sink.write(namespace, rows(5, time, None), **options)
+    assert len(await sink.records(namespace)) == 3

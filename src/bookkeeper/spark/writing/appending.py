@@ -68,12 +68,7 @@ class TaskAppender:
     async def finish(self, partition: int) -> TaskResult:
         """Close the task's stream writers, and return its commit message. Raises the error of a failed writer."""
         await self._close_writers()
-        return TaskResult(
-            self._batch,
-            partition,
-            rows=self._rows,
-            invalid_times=self._framing.invalid_times,
-        )
+        return TaskResult(self._batch, partition, rows=self._rows)
 
     async def abort(self) -> None:
         """Abort all writers to release their locks. Appended rows remain."""

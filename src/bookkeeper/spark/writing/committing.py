@@ -97,6 +97,7 @@ async def commit(
     reset: bool = False,
     create_streams: bool = True,
     overwrite: bool = False,
+    overwrite_unread: bool = False,
     merge: MergePolicy = DEFAULT_MERGE,
     timeout: float = 600.0,
     skip: bool = False,
@@ -105,12 +106,14 @@ async def commit(
     """Make the segments that a batch's tasks wrote visible in their streams, unless the batch is already committed.
 
     - `overwrite`: in the same transaction, truncate the streams that receive rows.
+    - `overwrite_unread`: do so even if a subscriber has not read their records.
     - `merge`: limits for merging small segments first.
     - `skip`: if this epoch (batch number) is already committed, skip the batch without checking that its data matches.
     - `target`: for a write to a single stream, the stream's name and row schema. Used even if the batch has no rows.
 
     Retries transient errors for `timeout` seconds, and then raises the last one. Also raises `EpochConflictError`,
-    `StagingLostError`, `EndOfStreamError`, `StreamNotFoundError`, `TxidOrderError` and `JobError`.
+    `StagingLostError`, `EndOfStreamError`, `StreamNotFoundError`, `TxidOrderError`, `UnsafeOperationError` and
+    `JobError`.
     """
     batch = check(messages, epoch)
     if batch is None:
@@ -126,7 +129,7 @@ async def commit(
     while True:
         try:
             left = max(deadline - runtime.now(), RETRY_SECONDS)
-            attempt = _Attempt(reset, create_streams, overwrite, left, skip, target)
+            attempt = _Attempt(reset, create_streams, overwrite, overwrite_unread, left, skip, target)
             key = await _publish_key(namespace, batch, fingerprint, messages, attempt) if batch.counted else None
             await _publish(namespace, drafts, key, messages, attempt)
             break
@@ -147,6 +150,7 @@ class _Attempt(NamedTuple):
     reset: bool
     create: bool
     overwrite: bool
+    overwrite_unread: bool
     lock_timeout: float
     skip: bool
     target: tuple[str, DataType | None] | None
@@ -218,7 +222,13 @@ async def _publish(
         return
     run = _staging_path(messages) if drafts else None
     done = await namespace.publish_segments(
-        drafts, key, staging=run, reset=attempt.reset, supersede=attempt.overwrite, lock_timeout=attempt.lock_timeout
+        drafts,
+        key,
+        staging=run,
+        reset=attempt.reset,
+        supersede=attempt.overwrite,
+        force=attempt.overwrite_unread,
+        lock_timeout=attempt.lock_timeout,
     )
     log.info("%s: %s", key or "a batch", "already published" if done.already else done.streams)
 
@@ -268,7 +278,10 @@ async def _empty_stale_streams(namespace: Namespace, drafts: Drafts, key: Publis
         for stream, last in ends:
             if last:
                 await stream.recover(attempt.lock_timeout)  # open segments cannot be truncated
-                await stream.truncate(DLSN(last + 1, 0, 0))
+                end = DLSN(last + 1, 0, 0)
+                if not attempt.overwrite_unread:
+                    await stream.refuse_overwrite_of_unread(end)
+                await stream.truncate(end)
 
 
 def _staging_path(messages: Sequence[TaskResult | None]) -> str | None:

@@ -70,6 +70,14 @@ def partitions_of(fields: Fields, topic: Topic) -> buffers.Int64s:
     return chosen
 
 
+def _refuse_partitions(stream: str, fields: Fields) -> None:
+    if isinstance(fields.partitions, Column) and fields.partitions.array.null_count < len(fields.partitions):
+        raise OptionError(
+            f"stream {stream} is no topic, so the column partition would be lost: drop it, write to a topic, or set "
+            "rowMode=typed to store it"
+        )
+
+
 async def listed_topic(namespace: Namespace, name: str) -> Topic | None:
     """Return the Kafka topic with this name, or None if there is none or a stream of that name takes precedence. A
     stream that has gained partitions counts as a topic."""
@@ -105,6 +113,7 @@ class Partitioner:
         for name, fields in rows:
             topic = await self._topic(name) if fields.values else None
             if topic is None:
+                _refuse_partitions(name, fields)
                 result.append((name, fields))
                 continue
             chosen = partitions_of(fields, topic)

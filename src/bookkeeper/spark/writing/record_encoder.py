@@ -1,15 +1,12 @@
 """Encodes a task's records with the codec and schema of each target stream (spec streams §15.8, §17.6).
 
 For a stream without segments, the task chooses the codec that the first rows need, and the driver stores that codec
-before the rows become visible. If a stream already has unkeyed records, keys and headers are refused. The `timestamp`
-column of schemaless rows is then dropped with a warning, because such writes have always been accepted.
+before the rows become visible. If a stream already has unkeyed records, keys, headers and times are refused.
 """
 
 from __future__ import annotations
 
-import logging
 import shlex
-from collections import Counter
 from collections.abc import Sequence
 from itertools import repeat
 
@@ -29,8 +26,7 @@ from ..errors import OptionError
 from ..streaming.record_columns import LATEST_MS
 from .admitting import TaskAdmission, summary_of
 from .record_fields import Column, Fields
-
-log = logging.getLogger(__name__)
+from .sink_options import KAFKA_SINK_COLUMNS
 
 Records = Fields | Sequence[bytes]
 """Records to write: either their fields, or payloads that are already encoded."""
@@ -47,8 +43,6 @@ class RecordEncoder:
         """New streams that got keyed records, and whose codec must be set to kv1 before they are read."""
         self.types: dict[str, DataType | None] = {}
         """The row type written to each stream; None for untyped records."""
-        self.invalid_times: Counter[str] = Counter()
-        """The number of records in each stream whose event time Spark will read as null."""
         self._topics: dict[str, Topic | None] = {}
         self.admission = TaskAdmission(namespace)
         self.max_times: dict[str, int] = {}
@@ -77,6 +71,7 @@ class RecordEncoder:
             return ()
         fits_any_schema = fields.row is None and fields.only_tombstones
         if stream not in self.types and not fits_any_schema:
+            await self._refuse_guessed_schema(stream, fields)
             self.types[stream] = await check_schema(self._namespace, stream, fields.row)
         codec = self._codecs.get(stream)
         if codec is None:
@@ -95,10 +90,19 @@ class RecordEncoder:
             fields = fields.encoded(row)
         if codec is not Codec.KV1:
             return unkeyed_payloads(stream, fields)
-        if isinstance(fields.times, Column):
-            millis = buffers.unwrap(fields.times.array, np.int64)[buffers.validity(fields.times.array)]
-            self.invalid_times[stream] += int(((millis < 0) | (millis > LATEST_MS)).sum())
+        _check_times(stream, fields)
         return keyed_payloads(fields)
+
+    async def _refuse_guessed_schema(self, stream: str, fields: Fields) -> None:
+        """Refuse to give a topic its first schema for rows of which Kafka's sink would write only the value."""
+        if fields.guesses_typed and fields.topic is not None and await self._namespace.schema(stream) is None:
+            assert fields.row is not None
+            extra = ", ".join(name for name, _ in fields.row.fields if name not in KAFKA_SINK_COLUMNS)
+            raise OptionError(
+                f"topic {fields.topic.name} has no schema, and the rows have columns beside value that Kafka's sink "
+                f"would ignore: {extra}. Set rowMode=kafka to ignore them too, or rowMode=typed to store whole rows, "
+                "which consumers get as Avro"
+            )
 
     async def _codec(self, stream: str, fields: Fields) -> Codec:
         codec = await self._namespace.codec(stream)
@@ -107,11 +111,19 @@ class RecordEncoder:
         context = self._namespace.context
         was_written = await context.logs.max_segment(stream)
         if was_written and await (await Stream.load(context, stream)).segments.listed(NEWEST):
-            if fields.row is None and fields.times is not None:
-                log.warning("stream %s cannot store the column timestamp; %s", stream, _convert_hint(stream))
             return codec
         self.newly_keyed.add(stream)
         return Codec.KV1
+
+
+def _check_times(stream: str, fields: Fields) -> None:
+    if isinstance(fields.times, Column):
+        millis = buffers.unwrap(fields.times.array, np.int64)[buffers.validity(fields.times.array)]
+        if ((millis < 0) | (millis > LATEST_MS)).any():
+            raise OptionError(
+                f"stream {stream}: a row's event time is outside the years 1970 to 9999, which a record can hold; "
+                "correct it, make it null, or choose another event time"
+            )
 
 
 def _lacks_keys(fields: Fields) -> bool:
@@ -130,7 +142,7 @@ def keyed_payloads(fields: Fields) -> Sequence[bytes]:
 
 
 def unkeyed_payloads(stream: str, fields: Fields) -> Sequence[bytes]:
-    """Return the payloads for an unkeyed stream. Raises `OptionError` for keys, headers or null values."""
+    """Return the payloads for an unkeyed stream. Raises `OptionError` for keys, headers, times or null values."""
     if any(key is not None for key in fields.keys or ()) or any(fields.headers or ()):
         raise OptionError(
             f"stream {stream} has records without keys, but the rows have a key or headers: drop these "
@@ -138,6 +150,8 @@ def unkeyed_payloads(stream: str, fields: Fields) -> Sequence[bytes]:
         )
     if fields.row is not None and fields.times is not None:
         raise OptionError(f"timestampColumn needs a keyed stream; {_convert_hint(stream)}")
+    if any(time is not None for time in fields.times or ()):
+        raise OptionError(f"stream {stream} cannot store the column timestamp: drop it, or {_convert_hint(stream)}")
     if isinstance(fields.values, Column) and not fields.values.array.null_count:
         return fields.values
     values = [value for value in fields.values if value is not None]

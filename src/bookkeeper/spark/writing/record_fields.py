@@ -60,6 +60,8 @@ class Fields:
     """The partitions that the rows name, which count only if they go to a topic."""
     topic: Topic | None = None
     """The topic, once the records are routed to one of its partitions."""
+    guesses_typed: bool = False
+    """As in `Layout`."""
 
     def encoded(self, row: DataType) -> Fields:
         """Return a copy with each row serialized to a payload, using the row schema `row`. Raises `SchemaError`."""
@@ -90,7 +92,8 @@ class Fields:
             return None if column is None else [column[row] for row in rows]
 
         values, keys, headers, times, txids = map(some, (self.values, self.keys, self.headers, self.times, self.txids))
-        return Fields(self.column, values, keys, headers, times, txids, self.row, some(self.partitions))
+        partitions = some(self.partitions)
+        return replace(self, values=values, keys=keys, headers=headers, times=times, txids=txids, partitions=partitions)
 
 
 def rows_of(batch: pa.RecordBatch, columns: Layout, stream: str | None, zone: tzinfo = UTC) -> list[tuple[str, Fields]]:
@@ -120,6 +123,8 @@ def _fields(batch: pa.RecordBatch, columns: Layout, zone: tzinfo) -> Fields:
         values = _bytes(batch.column(columns.payload))
     else:
         values = batch.select([name for name, _ in columns.row.fields]).to_struct_array()
+        if columns.guesses_deletions:
+            _check_deletions(batch, columns)
         if columns.deleted is not None:
             values = _without_deleted(values, batch, columns)
     return Fields(
@@ -131,6 +136,7 @@ def _fields(batch: pa.RecordBatch, columns: Layout, zone: tzinfo) -> Fields:
         batch.column(columns.txid).to_pylist() if columns.txid is not None else None,
         columns.row,
         Column(batch.column(columns.partition).cast(pa.int64())) if columns.partition is not None else None,
+        guesses_typed=columns.guesses_typed,
     )
 
 
@@ -145,17 +151,26 @@ def _without_deleted(rows: pa.StructArray, batch: pa.RecordBatch, columns: Layou
     return pa.StructArray.from_arrays(rows.flatten(), fields=list(rows.type), mask=deleted)
 
 
-def count_unmarked_deletions(batch: pa.RecordBatch, columns: Layout) -> int:
-    """Count the keyed, typed rows that look like tombstones, in a write without `deletedColumn`. Such a row is null in
-    all columns but those that come from the record, such as its key."""
-    if columns.row is None or columns.key is None or columns.deleted is not None:
-        return 0
-    of_record = {columns.key, columns.timestamp, columns.txid, *METADATA}
-    data = [name for name, _ in columns.row.fields if name not in of_record]
-    if not data or not all(batch.column(name).null_count for name in data):
-        return 0
-    names = data if columns.payload is None else [*data, columns.payload]
-    return int((~np.logical_or.reduce([batch.column(name).is_valid().to_numpy(False) for name in names])).sum())
+def _check_deletions(batch: pa.RecordBatch, columns: Layout) -> None:
+    """Without the option `deletedColumn`, raise `OptionError` for a keyed row that may or may not be a deletion."""
+    assert columns.row is not None
+    stored = [name for name, _ in columns.row.fields if name not in METADATA]
+    if columns.deleted is not None:
+        deleted = batch.column(columns.deleted)
+        of_record = (columns.key, columns.timestamp, columns.txid)
+        for name in stored if deleted.true_count else ():
+            if name not in of_record and batch.column(name).filter(deleted).null_count < deleted.true_count:
+                raise OptionError(
+                    f"a row is marked by {columns.deleted}, but has a value in {name}, which a tombstone cannot store. "
+                    f"Set deletedColumn={columns.deleted} to delete its key, or an empty deletedColumn to store the row"
+                )
+    elif stored and all(batch.column(name).null_count for name in stored):
+        has_value = np.logical_or.reduce([batch.column(name).is_valid().to_numpy(False) for name in stored])
+        if not has_value.all():
+            raise OptionError(
+                f"a row has only nulls besides its {columns.key}, as a tombstone has. Keep the column _deleted of a "
+                "typed read to write tombstones, or set an empty deletedColumn to store such rows"
+            )
 
 
 def _bytes(column: pa.Array) -> pa.Array:

@@ -16,6 +16,7 @@ from ..errors import OptionError
 from ..option_table import Operation, OptionValues
 from ..options import client_configuration, client_settings
 from ..profiles import uri_of
+from ..streaming.typed_rows import DELETED
 
 if TYPE_CHECKING:
     from ...config import ClientConfiguration
@@ -45,7 +46,7 @@ TYPES = {
 """The columns of untyped records, and the Spark types that each may have."""
 
 KAFKA_SOURCE_COLUMNS = ("partition", "offset", "timestampType")
-"""The columns of Spark's Kafka source that the sink accepts but does not store."""
+"""The columns of Spark's Kafka source that say where a record was read. The sink does not store them."""
 
 KAFKA_SINK_COLUMNS = ("key", "value", "headers", "topic", "partition")
 """The only columns that `rowMode=kafka` uses."""
@@ -99,6 +100,7 @@ class SinkOptions:
     fingerprint: str | None
     skip_epoch: int | None
     strict_replay: bool
+    overwrite_unread: bool
 
     @classmethod
     def parse(cls, options: Mapping[str, str], *, streaming: bool) -> SinkOptions:
@@ -134,6 +136,7 @@ class SinkOptions:
             fingerprint=given["fingerprint"] or None,
             skip_epoch=given["skipEpoch"],
             strict_replay=given["strictReplay"],
+            overwrite_unread=given["overwriteUnread"],
         )
         if parsed.client:
             parsed.configuration()
@@ -195,6 +198,10 @@ class Layout:
     partition: str | None = None
     deleted: str | None = None
     """For typed rows: the boolean column that marks tombstones."""
+    guesses_deletions: bool = False
+    """Whether typed rows have a key but no option `deletedColumn`, so that doubtful rows must be refused."""
+    guesses_typed: bool = False
+    """Whether rows are typed only by default, although Kafka's sink would write just their column `value`."""
 
 
 def is_typed(columns: Sequence[tuple[str, str]], options: SinkOptions) -> bool:
@@ -209,8 +216,13 @@ def is_typed(columns: Sequence[tuple[str, str]], options: SinkOptions) -> bool:
 def typed_layout(columns: DataType, options: SinkOptions) -> Layout:
     """Return which DataFrame columns supply each record field when the sink writes rows with a schema. Raises
     `OptionError` if a column is missing or has the wrong type."""
-    types, roles = dict(columns.fields), dict(options.roles)
-    for option, name in (*options.roles, *(("omitColumns", name) for name in options.omitted)):
+    types = dict(columns.fields)
+    roles = {option: name for option, name in options.roles if name or option != "deletedColumn"}
+    guesses_deletions = "keyColumn" in roles and "deletedColumn" not in dict(options.roles)
+    has_marker = DELETED in types and types[DELETED].name == "boolean"
+    if guesses_deletions and has_marker and DELETED not in (*roles.values(), *options.omitted):
+        roles["deletedColumn"] = DELETED
+    for option, name in (*roles.items(), *(("omitColumns", name) for name in options.omitted)):
         if name not in types:
             raise OptionError(f"{option}: there is no column {name!r}; the columns are {', '.join(types)}")
         if option in ROLES and types[name].name not in ROLES[option]:
@@ -224,7 +236,18 @@ def typed_layout(columns: DataType, options: SinkOptions) -> Layout:
     if not row.fields:
         raise OptionError("the rows have no columns to store")
     check_storable(row)
-    return Layout(raw, stream, key, None, timestamp, txid, row, deleted=deleted)
+    guesses_typed = options.row_mode == "auto" and "value" in types and types["value"].name in BYTES
+    return Layout(
+        raw,
+        stream,
+        key,
+        timestamp=timestamp,
+        txid=txid,
+        row=row,
+        deleted=deleted,
+        guesses_deletions=guesses_deletions,
+        guesses_typed=guesses_typed,
+    )
 
 
 def layout(columns: Sequence[tuple[str, str]], options: SinkOptions) -> Layout:
@@ -248,8 +271,15 @@ def layout(columns: Sequence[tuple[str, str]], options: SinkOptions) -> Layout:
             )
     if not targets and options.stream is None:
         raise OptionError("no target stream: set the stream option or add a stream column")
-    optional = {name: name if name in types else None for name in ("key", "headers", "timestamp", TXID)}
-    if options.to_topics and types.get("partition", "int") not in INTEGERS:
-        raise OptionError(f"the column partition is {types['partition']}: cast it to int")
-    optional["partition"] = "partition" if types.get("partition") in INTEGERS else None
-    return Layout(payloads[0], targets[0] if targets else None, row=None, **optional)
+    if types.get("partition", "int") not in INTEGERS:
+        raise OptionError(f"the column partition is {types['partition']}: cast it to int, or set rowMode=typed")
+    present = {name: name for name in types}
+    return Layout(
+        payloads[0],
+        targets[0] if targets else None,
+        key=present.get("key"),
+        headers=present.get("headers"),
+        timestamp=present.get("timestamp"),
+        txid=present.get(TXID),
+        partition=present.get("partition"),
+    )

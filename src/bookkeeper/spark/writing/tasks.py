@@ -105,10 +105,6 @@ class TaskResult:
     origin: MicroBatch | None = None
     topics: Mapping[str, str] = field(default_factory=dict)
     """The topic of each partition's stream, for all partitions of the topics that got rows."""
-    invalid_times: Mapping[str, int] = field(default_factory=dict)
-    """The number of rows of each stream with an event time outside the years 1970 to 9999."""
-    unmarked_deletions: int = 0
-    """The number of typed rows that look like tombstones, but were stored as rows of nulls."""
 
 
 def is_published(marker: Marker | None, batch: Batch) -> bool:
@@ -228,10 +224,9 @@ class TaskWriter:
         await self._tasks.close()
         path = self._staging.path if self._staging is not None else None
         keyed, types = sorted(self._framing.newly_keyed), self._framing.types
-        result = TaskResult(
+        return TaskResult(
             self._batch, partition, path, drafts, self._rows, keyed, self.skips, self._sums, types, self._counts
         )
-        return replace(result, invalid_times=self._framing.invalid_times)
 
     async def abort(self) -> None:
         """Delete the segments that the task is still writing. Closed ones are cleaned up when the batch ends."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 import uuid
-from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
@@ -31,9 +30,9 @@ from .appending import TaskAppender
 from .committing import TOPIC_OVERWRITE, commit, end_runs
 from .fingerprint import read_fingerprint
 from .partitioning import Partitioner, listed_topic
-from .record_fields import count_unmarked_deletions, rows_of
+from .record_fields import rows_of
 from .replay import MicroBatch
-from .sink_options import KAFKA_SINK_COLUMNS, Delivery, Layout, SinkOptions, is_typed, layout, typed_layout
+from .sink_options import Delivery, Layout, SinkOptions, is_typed, layout, typed_layout
 from .tasks import UNCOUNTED, Batch, TaskResult, TaskWriter
 
 log = logging.getLogger(__name__)
@@ -56,17 +55,27 @@ def plan(options: SinkOptions, schema: StructType, overwrite: bool = False) -> L
     if is_typed(columns, options):
         return typed_layout(stored_type(schema), options)
     found = layout(columns, options)
+    if options.row_mode != "kafka":
+        _refuse_lost_columns(options, schema)
     if _names_its_source(schema, found.partition):
         found = replace(found, partition=None)
     overridden = options.to_topics or (options.stream and _names_its_source(schema, found.stream))
     return replace(found, stream=None) if overridden else found
 
 
+def _refuse_lost_columns(options: SinkOptions, schema: StructType) -> None:
+    """Raise `OptionError` for a column that would be ignored, although its values may be the user's own."""
+    ignored = ("offset", "stream") if options.to_topics else ("offset",)
+    for name in ignored:
+        if name in schema.names and not _names_its_source(schema, name):
+            raise OptionError(f"the column {name} would be lost: drop it, or set rowMode=typed to store it")
+
+
 def _names_its_source(schema: StructType, column: str | None) -> bool:
-    """Whether a `stream`, `topic` or `partition` column says where the rows were read, not where they should go."""
+    """Whether a column such as `topic` or `offset` says where the rows were read, not where they should go."""
     marked = {field.name for field in schema.fields if (field.metadata or {}).get(SOURCE_COLUMN) == field.name}
-    of_kafka = column in ("topic", "partition") and not marked and {"partition", "offset"} <= set(schema.names)
-    return column in marked or of_kafka
+    has_kafka_position = not marked and {"partition", "offset"} <= set(schema.names)
+    return column in marked or (has_kafka_position and column in ("topic", "partition", "offset"))
 
 
 def _connected(options: SinkOptions) -> AbstractContextManager[Connected[Namespace]]:
@@ -113,14 +122,12 @@ def _write(options: SinkOptions, columns: Layout, batch: Batch, rows: Iterator[p
         topics = Partitioner(connected.client, only_topics=options.to_topics, create=options.create_streams)
         writer = _task(connected.client, options, batch, topics.partitions)
         connected.run(writer.begin())
-        unmarked = 0
         try:
             for some in rows:
-                unmarked += count_unmarked_deletions(some, columns)
                 connected.run(writer.add(connected.run(topics.split(rows_of(some, columns, options.stream, zone)))))
             written = connected.run(writer.finish(context.partitionId()))
             origin = _origin(options, context)
-            return TaskMessage(replace(written, origin=origin, topics=topics.partitions, unmarked_deletions=unmarked))
+            return TaskMessage(replace(written, origin=origin, topics=topics.partitions))
         except BaseException:
             try:
                 connected.run(writer.abort())
@@ -133,43 +140,8 @@ def _results(messages: Sequence[WriterCommitMessage | None]) -> list[TaskResult 
     return [message.written if isinstance(message, TaskMessage) else None for message in messages]
 
 
-def _log_results(options: SinkOptions, columns: Layout, results: Sequence[TaskResult | None]) -> None:
-    """Log a write's outcome on Spark's driver: warnings about invalid event times, lost deletions or unintended Avro
-    encoding, and for at-least-once delivery the number of rows appended."""
-    _warn_of_avro(options, columns, results)
-    if unmarked := sum(each.unmarked_deletions for each in filter(None, results)):
-        log.warning(
-            "%d rows for %s have only nulls besides their key, and are stored as live rows. If they are deletions, "
-            "set deletedColumn to write tombstones; a typed read marks them in its column _deleted",
-            unmarked,
-            options.stream or f"the streams in {columns.stream}",
-        )
-    invalid: Counter[str] = Counter()
-    for result in filter(None, results):
-        invalid += Counter(result.invalid_times)
-    for stream, count in invalid.items():
-        log.warning(
-            "stream %s: the event time of %d rows is outside the years 1970 to 9999, so Spark will read their record "
-            "timestamp as null; correct the column %s, or choose another event time",
-            stream,
-            count,
-            columns.timestamp,
-        )
-    if options.delivery is Delivery.AT_LEAST_ONCE:
-        log.info("tasks appended %d rows", sum(each.rows for each in filter(None, results)))
-
-
-def _warn_of_avro(options: SinkOptions, columns: Layout, results: Sequence[TaskResult | None]) -> None:
-    """Warn if rows with a `value` column went to a topic as whole Avro rows, where Kafka's sink writes only `value`."""
-    types = dict(columns.row.fields) if columns.row is not None and options.row_mode == "auto" else {}
-    if "value" in types and (options.to_topics or any(each.topics for each in filter(None, results))):
-        extra = ", ".join(name for name in types if name not in KAFKA_SINK_COLUMNS)
-        log.warning(
-            "topic %s gets Avro rows, and refuses other values, because of %s. Set rowMode=kafka to write the column "
-            "value as Kafka's sink does, or rowMode=typed to confirm",
-            options.stream,
-            f"the extra columns {extra}" if extra else f"a value of type {types['value']}",
-        )
+def _log_appended(results: Sequence[TaskResult | None]) -> None:
+    log.info("tasks appended %d rows", sum(each.rows for each in filter(None, results)))
 
 
 async def _commit(
@@ -192,6 +164,7 @@ async def _commit(
         reset=options.reset,
         create_streams=options.create_streams,
         overwrite=overwrite,
+        overwrite_unread=options.overwrite_unread,
         merge=options.merge,
         timeout=options.commit_timeout,
         skip=options.skip_epoch == epoch,
@@ -228,8 +201,8 @@ class RecordWriter(DataSourceArrowWriter):
     def commit(self, messages: list[WriterCommitMessage | None]) -> None:
         """On Spark's driver, make the segments that the tasks wrote visible in their streams."""
         options, results = self._options, _results(messages)
-        _log_results(options, self._columns, results)
         if options.delivery is Delivery.AT_LEAST_ONCE:
+            _log_appended(results)
             return
         with plain_errors(), _connected(options) as connected:
             if self._overwrite and not any(each is None or each.rows or each.skipped for each in results):
@@ -269,8 +242,8 @@ class QueryWriter(DataSourceStreamArrowWriter):
     def commit(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:  # noqa: N803
         """Make the segments that a micro-batch's tasks wrote visible to readers, unless the batch is a replay."""
         options, results = self._options, _results(messages)
-        _log_results(options, self._columns, results)
         if options.delivery is Delivery.AT_LEAST_ONCE:
+            _log_appended(results)
             return
         fingerprint = read_fingerprint(options.checkpoint, batchId)
         with plain_errors(), _connected(options) as connected:

@@ -94,6 +94,8 @@ class _Attempt:
     run: str | None
     supersede: bool
     """Whether to truncate the streams' existing records."""
+    force: bool
+    """Whether to truncate them even if a subscriber has not read them."""
     previous: Marker | None
 
 
@@ -137,6 +139,7 @@ class Publisher:
         reset: bool,
         lock_timeout: float | None,
         supersede: bool = False,
+        force: bool = False,
     ) -> Published:
         """Append ledgers to streams, retrying after conflicts. Arguments and errors: `Namespace.publish_segments`."""
         self._check_run(drafts, key, run)
@@ -165,7 +168,7 @@ class Publisher:
                 await self._check_ledgers(drafts)
             async with self._locked(drafts, lock_timeout) as locks:
                 try:
-                    done = await self._publish(_Attempt(drafts, key, version, run, supersede, marker), locks)
+                    done = await self._publish(_Attempt(drafts, key, version, run, supersede, force, marker), locks)
                 except REFUSALS as error:
                     refused = error
                     continue
@@ -288,7 +291,10 @@ class Publisher:
         if order.supersede:
             for name, (first, _) in sorted(streams.items()):
                 stream, _ = locks[name]
-                await stream.warn_of_unread(DLSN(first, 0, 0))
+                if order.force:
+                    await stream.warn_of_unread(DLSN(first, 0, 0))
+                else:
+                    await stream.refuse_overwrite_of_unread(DLSN(first, 0, 0))
                 operations += await stream.truncation().supersede(first)
         run = await open_run(self._tree, order.run) if order.run is not None else None
         if order.key is not None and order.version is None:
