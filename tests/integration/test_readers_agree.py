@@ -30,6 +30,7 @@ from bookkeeper import (
 )
 from bookkeeper.broker.memory import TailCache
 from bookkeeper.console.records import page
+from bookkeeper.spark.errors import OptionError
 from bookkeeper.spark.jobs.export_stream import StreamExport
 from bookkeeper.spark.session import close_idle
 from bookkeeper.spark.source import BookKeeperDataSource
@@ -320,12 +321,12 @@ def test_spark_batch(case):
         assert (before + after, after) == (case.expected(), case.expected(start))
 
 
-def test_spark_batch_filters_by_time_and_warns_by_default(case, caplog):
+def test_spark_batch_filters_by_time_on_request(case):
     ms = START + 46_000
     later = [each for each in case.expected() if case.stored[each[0]].event_ms >= ms]
-    for given in ({}, {"timestampMode": "filter"}):
-        assert spark_read(case.spark_options(startingTimestamp=str(ms), **given)) == later
-        assert caplog.text.count("timestampMode=kafka") == 1
+    assert spark_read(case.spark_options(startingTimestamp=str(ms), timestampMode="filter")) == later
+    with pytest.raises(OptionError, match="needs the option timestampMode"):
+        spark_read(case.spark_options(startingTimestamp=str(ms)))
 
 
 def test_spark_streaming(case):

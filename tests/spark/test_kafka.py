@@ -137,5 +137,5 @@ def test_rows_that_would_lose_their_key_are_refused(spark: SparkSession, streams
     with pytest.raises(PySparkException, match="stream raw has records without keys") as caught:
         frame.write.format("bookkeeper").options(**places.sink(stream="raw")).mode("append").save()
     assert "Traceback (most" not in str(caught.value)
-    with pytest.raises(PySparkException, match="the equivalent of this Kafka option is streams"):
-        read(spark, places, stream="raw", assign='{"raw": [0]}').collect()
+    with pytest.raises(PySparkException, match="the equivalent of this Kafka option is sourceId"):
+        read(spark, places, stream="raw", groupIdPrefix="job").collect()

@@ -64,7 +64,11 @@ class StreamLossError(BookKeeperError):
 
 
 class SourceChangedError(BookKeeperError):
-    """A running query's source stream changed its schema or was overwritten, and `failOnSourceChange` is set."""
+    """A stream that is being read has changed its schema, was overwritten, or has gained partitions."""
+
+
+class TombstoneError(BookKeeperError):
+    """A typed read has met a tombstone, and has no column in which to mark it."""
 
 
 class ExportError(BookKeeperError):

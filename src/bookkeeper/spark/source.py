@@ -103,8 +103,9 @@ class BookKeeperDataSource(DataSource):
             return RefusedQuery(error)
 
     def _stream_options(self, schema: StructType, *, streaming: bool) -> StreamOptions:
-        schemas = stored_schemas(self.options) if self._schemas is None else self._schemas
-        return read_options(self.options, schema, schemas, streaming=streaming)
+        if self._schemas is None:  # Spark does not call `schema()` for a read with `.schema(...)`
+            return read_options(self.options, schema, stored_schemas(self.options), streaming=streaming, declared=True)
+        return read_options(self.options, schema, self._schemas, streaming=streaming)
 
     def writer(self, schema: StructType, overwrite: bool) -> DataSourceWriter:
         """Return the writer for `df.write`."""

@@ -147,16 +147,6 @@ def test_offload_and_rows_without_keys_are_refused(namespace, uri, tmp_path):
             here.run(encoder.payloads("a", Fields("value", [b"v", b"w"], [b"k", None])))
 
 
-@pytest.mark.parametrize("given", [{}, {"sourceId": "s"}])
-def test_a_query_without_a_subscriber_warns_once_that_it_can_miss_deletions(namespace, uri, given, caplog):
-    async def poll_twice(planner):
-        for _ in range(2):
-            await planner.latest_offset(await planner.initial_offset(), limited=True)
-
-    plan(parse(uri, True, **given), poll_twice)
-    assert caplog.text.count("can miss deletions") == (not given)
-
-
 @pytest.mark.parametrize("replay", [False, True])
 @pytest.mark.parametrize("subscribed", [False, True])
 def test_a_query_that_has_lost_its_subscriber_stops_if_compaction_has_passed_it(namespace, uri, replay, subscribed):

@@ -3,7 +3,8 @@
 import pyarrow as pa
 import pytest
 
-from bookkeeper.spark.errors import OptionError
+from bookkeeper import UnsafeOperationError
+from bookkeeper.spark.errors import OptionError, TombstoneError
 from bookkeeper.spark.streaming.typed_rows import default_schema, read_options, typed_batches
 from bookkeeper.streams.errors import SchemaError
 from bookkeeper.streams.topics import Topics
@@ -27,7 +28,8 @@ async def read(namespace, stream, columns, **options):
 
 
 @pytest.mark.parametrize("delivery", DELIVERIES)
-async def test_a_tombstone_survives_a_typed_copy(namespace, delivery, caplog):
+@pytest.mark.parametrize("named", [{}, {"deletedColumn": "_deleted"}])
+async def test_a_tombstone_survives_a_typed_copy(namespace, delivery, named, caplog):
     await write(namespace, CHANGES, keyColumn="id", deletedColumn="gone", delivery=delivery)
     rows = await read(namespace, "a", "*,_key,_deleted")
     assert rows.to_pydict() == {
@@ -36,7 +38,7 @@ async def test_a_tombstone_survives_a_typed_copy(namespace, delivery, caplog):
         "_key": [b"1", b"2", b"1", b"3"],
         "_deleted": [False, False, True, False],
     }
-    marked = {"keyColumn": "_key", "omitColumns": "_key", "deletedColumn": "_deleted"}
+    marked = {"keyColumn": "_key", "omitColumns": "_key", **named}
     await write(namespace, rows.to_batches()[0], stream="b", delivery=delivery, **marked)
     source, copy = [[(each.key, each.value) for each in await records(namespace, name)] for name in "ab"]
     assert copy == source
@@ -67,34 +69,54 @@ async def test_a_typed_topic_takes_keys_with_null_values(namespace, delivery):
     assert (await read(namespace, "t/0", "_deleted")).to_pydict() == {"_deleted": [False, True]}
 
 
-async def test_a_read_without_the_marker_warns_and_keeps_its_result(namespace, caplog):
+@pytest.mark.parametrize(("columns", "options"), [("*", {}), ("_key", {}), ("*", {"where": "id > 1"})])
+async def test_a_read_without_the_marker_fails_at_a_tombstone(namespace, columns, options):
     await write(namespace, CHANGES, keyColumn="id", deletedColumn="gone")
-    assert (await read(namespace, "a", "*"))["id"].to_pylist() == [1, 2, None, 3]
-    (warning,) = caplog.messages
-    assert "stream a has tombstones" in warning
-    assert "_deleted" in warning
+    with pytest.raises(TombstoneError, match=r"stream a has a tombstone.*_deleted.*tombstones=skip"):
+        await read(namespace, "a", columns, **options)
+
+
+@pytest.mark.parametrize("columns", ["*", "*,_deleted"])
+async def test_a_read_skips_tombstones_on_request(namespace, columns):
+    await write(namespace, CHANGES, keyColumn="id", deletedColumn="gone")
+    assert (await read(namespace, "a", columns, tombstones="skip"))["id"].to_pylist() == [1, 2, 3]
+
+
+async def test_a_stored_marker_is_true_for_a_tombstone(namespace):
+    rows = {"id": [1, 2, 3, 4], "_deleted": [False, True, None, False], "gone": [False, False, False, True]}
+    await write(namespace, rows, keyColumn="id", deletedColumn="gone")
+    assert (await read(namespace, "a", "*"))["_deleted"].to_pylist() == [False, True, None, True]
+    await write(namespace, rows | {"_deleted": ["no"] * 4}, stream="b", keyColumn="id", deletedColumn="gone")
+    with pytest.raises(TombstoneError):
+        await read(namespace, "b", "*")
+
+
+@pytest.mark.parametrize(
+    ("rows", "key", "message"),
+    [
+        ({"id": [1, None], "state": ["open", None], "_key": ["1", "2"]}, "_key", "has only nulls besides its _key"),
+        ({"id": [1, 2], "state": ["open", "shut"], "_deleted": [False, True]}, "id", "has a value in state"),
+    ],
+)
+async def test_a_row_that_may_or_may_not_be_a_deletion_is_refused(namespace, rows, key, message):
+    with pytest.raises(OptionError, match=message):
+        await write(namespace, rows, keyColumn=key)
+    assert not await namespace.exists("a")
+    await write(namespace, rows, keyColumn=key, deletedColumn="")
+    assert [each.row for each in await records(namespace)] == pa.table(rows).to_pylist()
 
 
 @pytest.mark.parametrize(
     ("rows", "options"),
     [
-        ({"id": [1, None], "state": ["open", None], "_key": ["1", "2"]}, {"keyColumn": "_key", "omitColumns": "_key"}),
-        ({"id": [1, None], "_key": ["1", "2"], "_deleted": [False, True]}, {"keyColumn": "_key"}),
-        ({"id": [1, 2], "state": ["open", None], "note": [None, None]}, {"keyColumn": "id"}),
+        ({"id": [1, 2], "state": ["open", None]}, {"keyColumn": "id"}),
+        ({"id": [1, None], "_deleted": [False, True]}, {}),
+        ({"id": [1, 2], "_deleted": ["no", "yes"]}, {"keyColumn": "id"}),
     ],
 )
-async def test_a_write_without_the_marker_warns_and_keeps_its_result(namespace, rows, options, caplog):
+async def test_other_rows_are_stored_as_they_are(namespace, rows, options):
     await write(namespace, rows, **options)
-    assert all(each.value for each in await records(namespace))
-    (warning,) = caplog.messages
-    assert warning.startswith("1 rows")
-    assert "deletedColumn" in warning
-
-
-@pytest.mark.parametrize("rows", [{"id": [1]}, {"id": [1, 2], "a": [1, None], "b": [None, 1]}])
-async def test_ordinary_nulls_cause_no_warning(namespace, rows, caplog):
-    await write(namespace, rows, keyColumn="id")
-    assert not caplog.records
+    assert [each.row for each in await records(namespace)] == pa.table(rows).to_pylist()
 
 
 @pytest.mark.parametrize(
@@ -111,19 +133,24 @@ async def test_a_deletion_needs_a_key_and_a_boolean(namespace, rows, options, me
     assert not await namespace.exists("a")
 
 
-@pytest.mark.parametrize("columns", ["*", "*,_deleted"])
-async def test_a_condition_that_drops_tombstones_warns(namespace, columns, caplog):
+async def test_a_condition_keeps_marked_tombstones(namespace):
     await write(namespace, CHANGES, keyColumn="id", deletedColumn="gone")
-    assert (await read(namespace, "a", columns, where="id > 1")).num_rows == 2
-    (warning,) = caplog.messages
-    assert "drops tombstones" in warning
+    rows = await read(namespace, "a", "_key,_deleted", where="state = 'open'")
+    assert rows.to_pydict() == {"_key": [b"1", b"1", b"3"], "_deleted": [False, True, False]}
 
 
-async def test_an_overwrite_names_the_subscribers_that_it_overtakes(namespace, caplog):
-    await write(namespace, {"id": [1]})
+@pytest.mark.parametrize("ids", [[2], []])
+async def test_an_overwrite_is_refused_until_the_subscribers_have_read_the_stream(namespace, ids):
+    async def overwrite(epoch, ids, **options):
+        rows = {"id": pa.array(ids, pa.int64())}
+        await write(namespace, rows, overwrite=True, query="q", sinkId="q", epoch=epoch, **options)
+        return [each.row["id"] for each in await records(namespace)]
+
+    await overwrite(0, [1])
     last = (await namespace.last("a")).position
     await namespace.subscriptions("a").commit("slow", last)
     await namespace.subscriptions("a").commit("done", last.next())
-    await write(namespace, {"id": [2]}, overwrite=True)
-    (warning,) = caplog.messages
-    assert warning.endswith("have not read: slow")
+    with pytest.raises(UnsafeOperationError, match=r"have not read: slow\. .*overwriteUnread=true"):
+        await overwrite(1, ids)
+    assert [each.row["id"] for each in await records(namespace)] == [1]
+    assert await overwrite(1, ids, overwriteUnread="true") == ids

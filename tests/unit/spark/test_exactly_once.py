@@ -261,7 +261,7 @@ async def test_every_batch_takes_from_all_streams_in_proportion(namespace, limit
 @pytest.mark.parametrize("strict", [False, True])
 async def test_an_overwrite_is_reported(namespace, strict, caplog):
     await send(namespace, "a")
-    query = Query(namespace, stream="a", failOnSourceChange=str(strict))
+    query = Query(namespace, stream="a", **({} if strict else {"failOnSourceChange": "false"}))
     assert await query.run() == ["a"]
     await send(namespace, "b", epoch=1)
     await namespace.truncate("a", DLSN(2, 0, 0))

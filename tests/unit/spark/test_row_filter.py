@@ -27,7 +27,7 @@ def options(where, schema, **more):
         ("name in ('n7', 'n8') and note is null", [8]),
         ("late < 502", [500, 501]),
         ("name >= 'n998' and late > 0", [998, 999]),
-        ("name is null", [None]),
+        ("name is null", []),
         ("id < 0", []),
     ],
 )
@@ -35,7 +35,7 @@ def test_only_matching_rows_are_returned(where, ids, strict):
     rows = [{"name": f"n{n}", "note": "x" * n if n % 2 else None, "tags": [n], "id": n} for n in range(1000)]
     values = [*map(OLD.encode, rows[:500]), None, *(NEW.encode(row | {"late": 1.0 * row["id"]}) for row in rows[500:])]
     batch = pa.record_batch({"payload": values, "stream": ["s"] * len(values)})
-    typed = options(where, NEW, columns="id").typed
+    typed = options(where, NEW, columns="id", tombstones="skip").typed
     found = typed_batches([batch[:700], batch[700:]], typed, {"s": NEW}, strict=strict)
     assert [row for each in found for row in each.to_pylist()] == [{"id": n} for n in ids]
 

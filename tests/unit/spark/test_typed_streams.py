@@ -155,13 +155,16 @@ def test_streams_whose_decimals_share_a_header_are_read_together():
     assert pa.Table.from_batches(found)["n"].to_pylist() == [Decimal("1.5")] * 3
 
 
-async def test_a_new_stream_keeps_the_times_of_plain_records(namespace, caplog):
+async def test_a_new_stream_keeps_the_times_of_plain_records(namespace):
     rows = {"timestamp": pa.array([1_000], pa.timestamp("ms", "UTC")), "value": ["open"]}
     await write(namespace, rows)
     assert [(each.value, each.timestamp) for each in await records(namespace)] == [(b"open", 1_000)]
     await write(namespace, {"value": ["x"]}, stream="a;b")
-    await write(namespace, rows, stream="a;b")
-    assert "cannot store the column timestamp; convert it with `bookkeeper stream policy 'a;b' " in caplog.text
+    with pytest.raises(
+        OptionError, match="column timestamp: drop it, or convert it with `bookkeeper stream policy 'a;b' "
+    ):
+        await write(namespace, rows, stream="a;b")
+    assert len(await records(namespace, "a;b")) == 1
 
 
 @pytest.mark.parametrize("name", ["America/New_York", "Australia/Lord_Howe", "America/Sao_Paulo", "+05:30"])
@@ -188,11 +191,21 @@ def test_local_times_take_the_offset_of_their_zone(name):
 def test_a_running_query_notices_other_columns(columns, later, change, caplog):
     schemas = {"a": StreamSchema.of(parse_columns("id int"))}
     schema = schemas["a"].with_columns(parse_columns(later))
-    for strict in "false", "true":
-        given = OPTIONS | {"columns": columns, "failOnSourceChange": strict}
+    for strict in False, True:
+        given = OPTIONS | {"columns": columns} | ({} if strict else {"failOnSourceChange": "false"})
         changes = SourceChanges(read_options(given, default_schema(given, schemas), schemas, streaming=True))
         changes.check_columns("a", schemas["a"])
-        with pytest.raises(SourceChangedError, match=change) if change and strict == "true" else nullcontext():
+        with pytest.raises(SourceChangedError, match=change) if change and strict else nullcontext():
             changes.check_columns("a", schema)
             changes.check_columns("a", schema)
     assert len(caplog.records) == bool(change)
+
+
+def test_a_query_that_declares_its_columns_ignores_new_ones():
+    schemas = {"a": StreamSchema.of(parse_columns("id int"))}
+    changes = SourceChanges(
+        read_options(OPTIONS, default_schema(OPTIONS, schemas), schemas, streaming=True, declared=True)
+    )
+    changes.check_columns("a", schemas["a"].with_columns(parse_columns("coupon string")))
+    with pytest.raises(SourceChangedError, match="from int to bigint"):
+        changes.check_columns("a", schemas["a"].with_columns(parse_columns("id bigint")))

@@ -56,6 +56,8 @@ class MinBatch:
     """The number of unread entries to wait for: the option `minEntriesPerTrigger`."""
     delay: float = 900.0
     """The longest wait for enough entries, in seconds: the option `maxTriggerDelay`."""
+    counts_records: bool = False
+    """Whether to count records in place of entries, as the option `minOffsetsPerTrigger` does."""
 
     def is_due(self, entries: int, waited: float | None) -> bool:
         """Return whether enough entries are waiting, or enough time has passed, to run a micro-batch. `waited` is the

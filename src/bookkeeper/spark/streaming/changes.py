@@ -24,7 +24,7 @@ def report_loss(options: StreamOptions, source: str, why: str) -> None:
 
 
 class SourceChanges:
-    """Reports changes of a query's streams: raises if `failOnSourceChange` is set, else logs."""
+    """Reports changes of a read's streams: raises, or only logs with `failOnSourceChange=false`."""
 
     def __init__(self, options: StreamOptions) -> None:
         self._options = options
@@ -40,6 +40,15 @@ class SourceChanges:
                 stream, f"its schema changed: {found}. Load the stream again and restart the query to read that"
             )
 
+    def check_untyped(self, stream: str, schema: StreamSchema | None) -> None:
+        """Warn or raise if a stream has typed rows, although the query was loaded before it had a schema."""
+        if schema is not None:
+            self._report(
+                stream,
+                "it has got a schema since the query was loaded. Load the stream again and restart the query to read "
+                "its columns, or set rowMode=native or kafka to read the encoded rows",
+            )
+
     async def check_partitions(self, topics: Topics) -> None:
         """Warn or raise if a stream that the read names has become a topic with partitions that the read omits."""
         named = set(self._options.logs)
@@ -52,7 +61,8 @@ class SourceChanges:
                 self._report(
                     topic.name,
                     f"it is partition 0 of a topic with {topic.partitions} partitions, and the others are not read. "
-                    f"Use subscribe={topic.name}, with rowMode=native for untyped records. A checkpoint stays valid",
+                    f"Use subscribe={topic.name}, with rowMode=native for untyped records; a checkpoint stays valid. "
+                    "To read only this partition, set failOnSourceChange=false",
                 )
 
     async def check_overwrite(self, reached: Offset, name: str, stream: RangePlanner) -> None:
@@ -69,7 +79,7 @@ class SourceChanges:
             self._report(
                 name,
                 "it was overwritten, so its new records replace earlier ones. Rebuild the output with a new "
-                "checkpoint, or run with failOnSourceChange=false to read them as additional records",
+                "checkpoint, or run one batch with failOnSourceChange=false to read them as additional records",
             )
 
     def _report(self, stream: str, change: str) -> None:

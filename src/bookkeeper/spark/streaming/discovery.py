@@ -11,8 +11,10 @@ from ... import Namespace, StreamSchema
 from ...metadata.walking import gather_bounded
 from ...topics.catalog import Topics
 from ...topics.errors import TopicNotFoundError
+from ..errors import OptionError
 from ..planning import AT_ONCE
 from .stream_options import StreamOptions, check_count
+from .subscription import topic_partition
 
 log = logging.getLogger(__name__)
 
@@ -28,7 +30,9 @@ async def selected_streams(
             near = difflib.get_close_matches(missing[0], await topics.names(), 1, cutoff=0.8)
             hint = f" (did you mean {near[0]}?)" if near else ""
             raise TopicNotFoundError(f"there is no topic {missing[0]}{hint}; create it, or set waitForStream=5min")
-        names = [stream for topic in found for stream in topic.streams]
+        names = [stream for topic in found for stream in topic.streams if wanted.has_stream(stream)]
+        if required and (absent := (wanted.assigned or frozenset()) - set(map(topic_partition, names))):
+            raise OptionError("assign: topic {} has no partition {}".format(*min(absent)))
     elif not names:
         names = [name async for name in namespace.list(recursive=True) if options.reads_stream(name)]
     check_count(names)

@@ -10,7 +10,7 @@ Spark compares offsets as text, so keys are sorted at all levels.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Self
 
 from ...streams.dlsn import DLSN
@@ -34,6 +34,10 @@ class Offset:
     """The start of each stream or ledger that the batch ending here reads for the first time, if there are any."""
     first: bool = False
     """Whether this is the initial offset of a query, which Spark does not store in the checkpoint."""
+    compacted: Mapping[str, int] = field(default_factory=dict)
+    """The segment before which each stream was compacted when the query began, until the query gets there."""
+    ahead_ms: int | None = None
+    """For a query that no subscriber protects: the last time at which it was known to be ahead of compaction."""
 
     def __eq__(self, other: object) -> bool:
         """Compare by JSON as Spark does, so that a position in a recreated stream differs from the old one."""
@@ -44,7 +48,12 @@ class Offset:
         made: dict[str, Any] = {"first": True} if self.first else {}
         if self.initial is not None:
             made["i0"] = _encode(self.initial)
-        return {**made, self.kind: _encode(self.positions), "v": FORMAT}
+        if self.compacted:
+            made["k"] = dict(sorted(self.compacted.items()))
+        made[self.kind] = _encode(self.positions)
+        if self.ahead_ms is not None:
+            made["t"] = self.ahead_ms
+        return {**made, "v": FORMAT}
 
     @classmethod
     def from_json(cls, found: Mapping[str, Any]) -> Self:
@@ -54,7 +63,9 @@ class Offset:
                 raise ValueError("unknown format version")
             kind = STREAMS if STREAMS in found else LEDGERS
             initial = _decode(found["i0"]) if "i0" in found else None
-            return cls(kind, _decode(found[kind]), initial, bool(found.get("first", False)))
+            compacted = {str(name): _id(number) for name, number in found.get("k", {}).items()}
+            ahead_ms = _id(found["t"]) if "t" in found else None
+            return cls(kind, _decode(found[kind]), initial, bool(found.get("first", False)), compacted, ahead_ms)
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             raise OptionError(f"the checkpoint has an invalid offset for this source ({error}): {found}") from None
 

@@ -7,6 +7,7 @@ predecessor would have. A *source* is one stream or one raw ledger of the query.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from typing import Any
 
 from ...client.client import BookKeeper
 from ..errors import OptionError
@@ -56,6 +57,21 @@ class Planner(ABC):
     async def check_subscriber(self, reached: Offset) -> None:  # noqa: B027
         """Report a loss if the subscriber has not kept what follows an offset. The base class does nothing."""
 
+    async def check_deletions(self, start: Offset, end: Offset) -> None:  # noqa: B027
+        """Report a loss if compaction has removed deletions from a planned batch. The base class does nothing."""
+
+    async def query_offset(self, start: Offset, *, limited: bool) -> Offset:
+        """Like `latest_offset`, for a query whose offsets Spark stores."""
+        return await self.latest_offset(start, limited=limited)
+
+    async def reported(self, end: Offset) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return the JSON of a batch's end and of the latest available offset, as the query's progress shows them."""
+        return end.to_json(), (await self.available_offset()).to_json()
+
+    async def _count_records(self, starts: Positions, ends: Positions) -> int:
+        """Count the records between two positions of each stream or ledger. An entry of a raw ledger is one record."""
+        return self._count_entries(starts, ends)
+
     async def initial_offset(self) -> Offset:
         """Return where a new query starts."""
         return Offset(self._options.kind, await self.positions(self._options.starting), first=True)
@@ -87,7 +103,13 @@ class Planner(ABC):
             ends = {name: min(end, max(starts[name], self.target.get(name, end))) for name, end in ends.items()}
         elif limited and not start.first:
             waited = None if self._last_batch is None else self._now() - self._last_batch
-            if not self._options.patience.is_due(self._count_entries(starts, ends), waited):
+            patience = self._options.patience
+            unread = (
+                await self._count_records(starts, ends)
+                if patience.counts_records
+                else self._count_entries(starts, ends)
+            )
+            if not patience.is_due(unread, waited):
                 return start
         added = {name: position for name, position in starts.items() if name not in start.positions}
         end = start.to(await self._limit(starts, ends) if limited else ends, added)

@@ -89,10 +89,9 @@ class RecordReader(DataSourceReader):
 
 
 class _Idle(NamedTuple):
-    """The responses of a query that has nothing to read. Spark asks for them a hundred times a second."""
+    """The offset at which a query has nothing to read, and until when. Spark asks a hundred times a second."""
 
     offset: dict[str, Any]
-    available: dict[str, Any]
     until: float
 
 
@@ -104,6 +103,8 @@ class QueryReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         self._driver = _Driver(options)
         self._committed: dict[str, Any] | None = None
         self._idle: _Idle | None = None
+        self._latest: dict[str, Any] | None = None
+        """The end of each stream or ledger at the last poll, for the progress report."""
         self._resumed = False
 
     def _resume(self, start: Offset) -> None:
@@ -142,23 +143,25 @@ class QueryReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             begin = Offset.from_json(start)
         self._resume(begin)
 
-        async def plan(planner: Planner) -> Offset:
+        async def plan(planner: Planner) -> dict[str, Any]:
             self._idle = None
-            end = await planner.latest_offset(begin, limited=not isinstance(limit, ReadAllAvailable))
-            if end is begin and (seconds := planner.idle_seconds(begin)):
-                available = await planner.available_offset()
-                self._idle = _Idle(end.to_json(), available.to_json(), time.monotonic() + seconds)
-            return end
+            end = await planner.query_offset(begin, limited=not isinstance(limit, ReadAllAvailable))
+            reported, self._latest = await planner.reported(end)
+            if end is not begin:
+                return reported
+            if seconds := planner.idle_seconds(begin):
+                self._idle = _Idle(start, time.monotonic() + seconds)
+            return start  # Spark compares the text, which another release may have written
 
         end = self._driver.run(plan)
         if not begin.first:  # Spark plans a batch only after the previous one has succeeded
             self.commit(start)
-        return end.to_json()
+        return end
 
     def reportLatestOffset(self) -> dict[str, Any] | None:  # noqa: N802
         """Return the last known end of each stream or ledger, for the query's progress report."""
-        if self._idle is not None:
-            return self._idle.available
+        if self._latest is not None:
+            return self._latest
         return self._driver.run(lambda planner: planner.available_offset()).to_json()
 
     def partitions(self, start: dict[str, Any], end: dict[str, Any]) -> list[InputPartition]:
@@ -168,6 +171,7 @@ class QueryReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         self._resume(begin)
         partitions = self._driver.run(lambda planner: planner.partitions(begin, stop))
         self._driver.run(lambda planner: planner.commit(begin.start_for(stop)))
+        self._driver.run(lambda planner: planner.check_deletions(begin, stop))  # the commit shows the profile's role
         return list(partitions)
 
     def commit(self, end: dict[str, Any]) -> None:

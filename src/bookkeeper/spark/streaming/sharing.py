@@ -74,6 +74,12 @@ async def share_records(
     return {**ends, **dict(zip(streams, await gather_bounded(cut, streams, AT_ONCE), strict=True))}
 
 
+async def count_records(streams: Mapping[str, RangePlanner], starts: Positions, ends: Positions) -> int:
+    """Count the records between two positions of each stream."""
+    counted = await gather_bounded(lambda name: _count(name, streams[name], starts[name], ends[name]), streams, AT_ONCE)
+    return sum(part.records for parts in counted for part in parts)
+
+
 async def _count(name: str, stream: RangePlanner, start: DLSN, end: DLSN) -> list[_Unread]:
     parts, history = [], stream.history
     for each in stream.layout.between(start, end):

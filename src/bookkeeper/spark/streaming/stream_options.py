@@ -46,9 +46,10 @@ class TypedRead:
     loaded: DataType | None = None
     """The streams' columns when the DataFrame was loaded, merged with the columns to decode."""
     selected: bool = False
-    """Whether the option `columns` is set and has no `*`, so that only the columns it names are read."""
+    """Whether `.schema(...)`, or the option `columns` without `*`, fixes the columns to read."""
     conditions: tuple[RowCondition, ...] = ()
     """The conditions of `where` on the streams' own columns, which are decoded even if they are not output."""
+    skips_tombstones: bool = False
 
     def check(self, stream: str, schema: StreamSchema | None) -> StreamSchema:
         """Check that a stream's row schema is compatible with this read, and return it. Raises `SchemaError`."""
@@ -99,16 +100,19 @@ class StreamOptions:
     min_poll: float
     txid_as_timestamp: bool
     timestamp_mode: str | None
-    """The option `timestampMode`; None if it is not given, which means `filter`."""
+    """The option `timestampMode`; None if it is not given, which means `filter` except for topics."""
     read_from: str
     source_id: str | None
     where: Conditions
     wait_for_streams: float
     strict_rows: bool
     """Whether a record that is not a valid row fails a typed read."""
+    skips_tombstones: bool
     fail_on_source_change: bool
     typed: TypedRead | None = None
     """The output columns of a read of typed streams. If set, `columns` are the record columns they are decoded from."""
+    awaits_schema: bool = False
+    """Whether records are read only because no stream had a schema or records when the DataFrame was loaded."""
 
     @classmethod
     def parse(cls, options: Mapping[str, str], *, streaming: bool | None, typed: bool = False) -> StreamOptions:
@@ -138,7 +142,7 @@ class StreamOptions:
             every=every,
             starting=parse_starting(given, "starting", LATEST if streaming else EARLIEST, kind, names or None),
             ending=parse_starting(given, "ending", LATEST, kind, names or None),
-            limits=Limits(given["maxEntriesPerTrigger"], given["maxBytesPerTrigger"], given["maxRecordsPerTrigger"]),
+            limits=Limits(given["maxEntriesPerTrigger"], given["maxBytesPerTrigger"], _max_records(given)),
             patience=_minimum_batch(given),
             min_poll=given["minPollInterval"],
             txid_as_timestamp=given["txidAsTimestamp"],
@@ -148,6 +152,7 @@ class StreamOptions:
             where=Conditions.parse(given["where"], typed=typed) if kind == STREAMS and "where" in given else EVERY,
             wait_for_streams=_wait(given),
             strict_rows=given["malformedRows"] == "fail",
+            skips_tombstones=given["tombstones"] == "skip",
             fail_on_source_change=given["failOnSourceChange"],
         )
 
@@ -194,10 +199,22 @@ def selects_topics(options: Mapping[str, str]) -> bool:
     return any(name in OptionValues(options) for name in NAMING_TOPICS)
 
 
+def _max_records(given: OptionValues) -> int | None:
+    if "maxRecordsPerTrigger" in given:
+        given.refuse("maxOffsetsPerTrigger", "an alias of maxRecordsPerTrigger; set only one of them")
+    records: int | None = given["maxRecordsPerTrigger"] or given["maxOffsetsPerTrigger"]
+    return records
+
+
 def _minimum_batch(given: OptionValues) -> MinBatch:
+    if (records := given["minOffsetsPerTrigger"]) is not None:
+        given.refuse("minEntriesPerTrigger", "set either this or minOffsetsPerTrigger")
+        if records > (_max_records(given) or records):
+            raise OptionError(f"minOffsetsPerTrigger={records} is more than maxOffsetsPerTrigger={_max_records(given)}")
+        return MinBatch(records, given["maxTriggerDelay"], counts_records=True)
     least, most = given["minEntriesPerTrigger"], given["maxEntriesPerTrigger"]
     if least is None:
-        given.refuse("maxTriggerDelay", "requires minEntriesPerTrigger")
+        given.refuse("maxTriggerDelay", "requires minEntriesPerTrigger or minOffsetsPerTrigger")
     elif most is not None and least > most:
         raise OptionError(f"minEntriesPerTrigger={least} is more than maxEntriesPerTrigger={most}")
     return MinBatch(least or 0, given["maxTriggerDelay"])

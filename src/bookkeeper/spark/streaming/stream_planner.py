@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import compress, groupby
+from typing import Any
 
 from ... import EARLIEST, Namespace, SequenceId
 from ...errors import BookKeeperError, StreamNotFoundError
@@ -29,11 +30,13 @@ from ..errors import OptionError
 from ..planning import AT_ONCE, EntryRange, cut, default_tasks, partitioned, snapshot_by_id
 from .admission import Limits
 from .changes import SourceChanges, report_loss
+from .compaction import CompactionWatch, unaffected_until
 from .discovery import selected_streams, wait_until_created
 from .offsets import Offset, Positions
 from .partitions import Partition, SegmentSlice, pack_compacted
 from .planner import Planner
-from .sharing import share_entries, share_records
+from .progress import KafkaOffsets, sequence_id_at
+from .sharing import count_records, share_entries, share_records
 from .starting import LATEST, AtSequenceId, AtTxid, RequestedOffsets
 from .stream_options import StreamOptions
 
@@ -66,11 +69,14 @@ class StreamPlanner(Planner):
         self._resumed: Positions = {}
         """Where reading continues in each stream, as checked against the segment lists that are loaded now."""
         self._next_recovery: dict[str, float] = {}
-        self._compaction_checked = options.source_id is not None
+        self._compaction = CompactionWatch(namespace)
+        self._kafka_offsets = KafkaOffsets()
         self.limits = options.limits
         """The size of the next micro-batch."""
         self.is_read_only = False
         """Whether the profile's role has refused to store a position."""
+        self._unstored: set[str] = set()
+        """The streams in which the last attempt to store the subscriber's position failed."""
 
     async def _load(self, name: str, load: Callable[[RangePlanner], Awaitable[None]]) -> RangePlanner:
         """Reload a stream's segments by calling `load` on its planner. Returns that. Raises `StreamNotFoundError`."""
@@ -143,6 +149,11 @@ class StreamPlanner(Planner):
         by_time = wanted.by_time and await stream.history.keyed()
         as_kafka = self._options.timestamp_mode == "kafka"
         if by_time and bounds is not None and not as_kafka:
+            if self._options.topics is not None and self._options.timestamp_mode is None:
+                raise OptionError(
+                    "a read of topics by time needs the option timestampMode: kafka turns each time into an offset, as "
+                    "Kafka's connector does, and filter returns only the rows whose timestamp is between the times"
+                )
             bounds.times[name] = start.txid
             return end if bounds.upper else (await self._load_near(name, EARLIEST)).layout.earliest
         await (stream.load_all() if by_time else stream.load_txid(start.txid))
@@ -169,24 +180,47 @@ class StreamPlanner(Planner):
         for name in sorted(start.positions.keys() - kept.keys()):
             report_loss(self._options, name, "its topic is no longer subscribed")
         starts = await self._resume(kept | await self._discover(start.positions), start)
-        await self._warn_of_compaction()
         return starts, {**starts, **{name: stream.layout.end(starts[name]) for name, stream in self._streams.items()}}
 
-    async def _warn_of_compaction(self) -> None:
-        """Warn once if no subscriber keeps compaction behind the query."""
+    async def query_offset(self, start: Offset, *, limited: bool) -> Offset:
+        end = await self.latest_offset(start, limited=limited)
+        if end is start:
+            return start
+        if not start.first:
+            await self._check_new_streams(end.initial or {})
+        layouts = {name: stream.layout for name, stream in self._streams.items() if name in end.positions}
+        return await self._compaction.annotated(start, end, layouts, held=self._has_subscriber)
 
-        async def is_compacted(name: str) -> bool:
-            with suppress(BookKeeperError):
-                return (await self._namespace.policy(name)).compaction is not None
-            return False
+    async def _check_new_streams(self, starts: Positions) -> None:
+        """Report a loss if a stream that a running query has found no longer has its first records."""
+        for name, position in starts.items():
+            if position > DLSN(1, 0, 0) and await sequence_id_at(name, self._streams[name], position) != 0:
+                report_loss(self._options, name, "its first records were deleted before the query found it")
 
-        if not self._compaction_checked and (names := [*self._streams]):
-            self._compaction_checked = True
-            if name := next(compress(names, await gather_bounded(is_compacted, names, AT_ONCE)), None):
-                log.warning("%s is compacted, so a query that falls behind can miss deletions: set sourceId", name)
+    async def reported(self, end: Offset) -> tuple[dict[str, Any], dict[str, Any]]:
+        if self._options.topics is None:
+            return await super().reported(end)
+        return await self._kafka_offsets.reported(self._streams, end, await self.available_offset())
+
+    @property
+    def _has_subscriber(self) -> bool:
+        return self._options.source_id is not None and not self.is_read_only
+
+    async def check_deletions(self, start: Offset, end: Offset) -> None:
+        continued = start.positions.keys() - (end.initial or {}).keys()
+        if self._has_subscriber:
+            continued &= self._unstored
+        for name in sorted(continued & end.positions.keys() & self._streams.keys()):
+            if await self._compaction.may_lack_deletions(name, self._streams[name].layout, start, end.positions[name]):
+                why = (
+                    "the query has fallen behind compaction for longer than tombstones are kept, so its output may "
+                    "keep deleted keys; a new checkpoint and output avoid that"
+                )
+                report_loss(self._options, name, why)
 
     async def check_subscriber(self, reached: Offset) -> None:
-        if streams := await self.compacted_unread(reached, only_deletions=False):
+        unread = replace(reached, positions={name: unaffected_until(reached, name) for name in reached.positions})
+        if streams := await self.compacted_unread(unread, only_deletions=False):
             why = "the query's subscriber was missing or ahead of its checkpoint, so compaction may have removed "
             report_loss(self._options, streams[0], why + "unread records or deletions")
 
@@ -258,6 +292,9 @@ class StreamPlanner(Planner):
         unread = self._unread(starts, ends).items()
         return sum(each.entries for name, stream in unread for each in stream.layout.between(starts[name], ends[name]))
 
+    async def _count_records(self, starts: Positions, ends: Positions) -> int:
+        return await count_records(self._unread(starts, ends), starts, ends)
+
     async def _limit(self, starts: Positions, ends: Positions) -> Positions:
         """Return the position at which a micro-batch must end in each stream to stay within its size limits."""
         limits, unread = self.limits, self._unread(starts, ends)
@@ -278,6 +315,7 @@ class StreamPlanner(Planner):
         for name, position in reached.positions.items():
             try:
                 await self._namespace.subscriptions(name).commit(subscriber, verifiable(position))
+                self._unstored.discard(name)
             except RoleRefused as error:
                 self.is_read_only = True
                 log.warning(
@@ -287,6 +325,7 @@ class StreamPlanner(Planner):
                 )
                 return
             except BookKeeperError as error:
+                self._unstored.add(name)
                 log.warning("%s: cannot store the position of subscriber %s: %s", name, subscriber, error)
 
     # --- from positions to partitions ---
@@ -305,11 +344,6 @@ class StreamPlanner(Planner):
             name: ALL.within(first.times.get(name, ALL.least), stop.times.get(name, ALL.greatest + 1) - 1)
             for name in first.times.keys() | stop.times.keys()
         }
-        if times and self._options.topics is not None and self._options.timestamp_mode is None:
-            log.warning(
-                "this read omits rows whose timestamp is outside its bounds, such as late records; set "
-                "timestampMode=kafka to read what Kafka's connector reads, or timestampMode=filter to confirm"
-            )
         return [replace(each, archived=tuple(map(bounded, each.archived)), times=times) for each in partitions]
 
     def _is_loaded(self, name: str, start: DLSN, end: DLSN) -> bool:
@@ -323,6 +357,9 @@ class StreamPlanner(Planner):
         streams = {name: self._streams[name] for name in starts if name in self._streams}
         ranges = {name: found for name, stream in streams.items() if (found := stream.ranges(starts[name], ends[name]))}
         partitions, typed = await self._split(ranges), self._options.typed
+        if running and self._options.awaits_schema:
+            for name in ranges:
+                self._changes.check_untyped(name, await streams[name].history.schema())
         if typed is None or not partitions:
             return partitions
         schemas = {name: typed.check(name, await streams[name].history.schema()) for name in ranges}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from dataclasses import dataclass
 
@@ -10,7 +11,7 @@ from ...topics.topic import check_topic_name, is_topic_name
 from ..errors import OptionError
 from ..option_table import OptionValues
 
-NAMING = ("topic", "subscribe", "subscribePattern")
+NAMING = ("topic", "subscribe", "subscribePattern", "assign")
 
 
 def topic_partition(stream: str) -> tuple[str, int]:
@@ -25,13 +26,18 @@ class Subscription:
 
     names: tuple[str, ...] = ()
     pattern: str | None = None
+    assigned: frozenset[tuple[str, int]] | None = None
+    """The topics and partitions of the option `assign`. None selects all partitions."""
 
     @classmethod
     def parse(cls, given: OptionValues) -> Subscription | None:
         """Parse the options that select Kafka topics to read. Returns None if none is set. Raises `OptionError`."""
         if "subscribePattern" in given:
             return cls(pattern=given["subscribePattern"])
-        if (listed := given["subscribe" if "subscribe" in given else "topic"]) is None:
+        assigned = _assignment(given["assign"]) if "assign" in given else None
+        if assigned is not None:
+            listed = sorted(topic for topic, _ in assigned)
+        elif (listed := given["subscribe" if "subscribe" in given else "topic"]) is None:
             return None
         names = tuple(dict.fromkeys(listed))
         try:
@@ -39,9 +45,11 @@ class Subscription:
                 check_topic_name(name)
         except InvalidTopicError as error:
             raise OptionError(f"{error}. To read a stream or a single partition, use the option stream") from None
-        return cls(names)
+        return cls(names, assigned=assigned)
 
     def __str__(self) -> str:
+        if self.assigned is not None:
+            return ", ".join(f"{topic}/{partition}" for topic, partition in sorted(self.assigned))
         return self.pattern or ", ".join(self.names)
 
     def has_topic(self, name: str) -> bool:
@@ -51,4 +59,19 @@ class Subscription:
 
     def has_stream(self, stream: str) -> bool:
         topic, _, partition = stream.partition("/")
-        return (not partition or partition.isdecimal()) and self.has_topic(topic)
+        if (partition and not partition.isdecimal()) or not self.has_topic(topic):
+            return False
+        return self.assigned is None or topic_partition(stream) in self.assigned
+
+
+def _assignment(text: str) -> frozenset[tuple[str, int]]:
+    """Parse the option `assign`. Raises `OptionError`."""
+    example = '{"orders": [0, 1]}'
+    invalid = OptionError(f"assign={text!r} must be JSON with the partitions of each topic, such as {example}")
+    try:
+        assigned = frozenset((topic, number) for topic, numbers in json.loads(text).items() for number in numbers)
+    except (ValueError, TypeError, AttributeError):
+        raise invalid from None
+    if not assigned or not all(type(number) is int and number >= 0 for _, number in assigned):
+        raise invalid
+    return assigned

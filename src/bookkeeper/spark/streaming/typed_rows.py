@@ -6,7 +6,6 @@ so the version of every row in the batch is known.
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
@@ -22,7 +21,7 @@ from ...errors import NamespaceNotBoundError
 from ...streams.rows.arrow import decode_rows
 from ...streams.rows.evolution import merge
 from ...streams.rows.types import DataType, struct_of
-from ..errors import OptionError
+from ..errors import OptionError, TombstoneError
 from ..options import check_columns
 from ..rows import gathered
 from ..typed import spark_type, stored_type
@@ -38,8 +37,6 @@ from .stream_options import (
     selects_topics,
 )
 from .subscription import topic_partition
-
-log = logging.getLogger(__name__)
 
 DELETED = "_deleted"
 """The column that is true for a tombstone."""
@@ -120,34 +117,40 @@ def default_schema(given: Mapping[str, str], schemas: Schemas) -> StructType:
     return StructType([StructField(name, every[name]) for name in check_columns(names, tuple(every))])
 
 
-def read_options(given: Mapping[str, str], schema: StructType, schemas: Schemas, *, streaming: bool) -> StreamOptions:
-    """Validate the options of a stream read that outputs the columns `schema`. Raises `OptionError`, `SchemaError`."""
+def read_options(
+    given: Mapping[str, str], schema: StructType, schemas: Schemas, *, streaming: bool, declared: bool = False
+) -> StreamOptions:
+    """Validate the options of a stream read that outputs the columns `schema`, which the user may have `declared`.
+
+    Raises `OptionError` and `SchemaError`.
+    """
     mode, row, names = row_mode(given), _common_row(schemas), set(schema.names)
     stored = dict(row.fields) if row is not None else {}
     untyped = {*KAFKA_COLUMNS, "headers"} if selects_topics(given) else set(NATIVE_COLUMNS)
     native = None in schemas.values() or (names <= untyped and not names <= set(stored))
     if mode in ("native", "kafka") or (mode == "auto" and native):
-        return adopt_record_schema(StreamOptions.parse(given, streaming=streaming), schema)
-    declared = stored_type(schema)
+        options = adopt_record_schema(StreamOptions.parse(given, streaming=streaming), schema)
+        return replace(options, awaits_schema=mode == "auto" and not schemas and not declared)
+    output = stored_type(schema)
     metadata = {name: METADATA[name] for name in schema.names if name in METADATA and name not in stored}
-    for field, kind in zip(schema.fields, declared.children, strict=True):
+    for field, kind in zip(schema.fields, output.children, strict=True):
         expected = TYPES[metadata[field.name]][0] if field.name in metadata else spark_type(kind)
         if not field.nullable or _without_comments(field.dataType.jsonValue()) != _without_comments(
             expected.jsonValue()
         ):
             raise OptionError(f"declare the column {field.name} as {expected.simpleString()}, nullable at every level")
-    wanted = struct_of(field for field in declared.fields if field[0] not in metadata)
+    wanted = struct_of(field for field in output.fields if field[0] not in metadata)
     options = StreamOptions.parse(_without_columns(given), streaming=streaming, typed=True)
     available = stored | dict(wanted.fields)
     conditions = tuple(RowCondition.bind(each, struct_of(available.items())) for each in options.where.stored)
     wanted = struct_of((dict(wanted.fields) | {each.path[0]: available[each.path[0]] for each in conditions}).items())
-    typed = TypedRead(wanted, tuple(schema.names), conditions=conditions)
+    typed = TypedRead(wanted, tuple(schema.names), conditions=conditions, skips_tombstones=options.skips_tombstones)
     if row is not None:
         typed.check_names(row)
     for name, found in schemas.items():
         typed.check_width(name, typed.check(name, found))
     loaded = wanted if row is None else merge(wanted, row, convert=True)
-    typed = replace(typed, loaded=loaded, selected="*" not in _listed(given))
+    typed = replace(typed, loaded=loaded, selected=declared or "*" not in _listed(given))
     of_records = (native for name, native in metadata.items() if name != DELETED)  # derived from the payload
     return replace(options, typed=typed, columns=tuple(dict.fromkeys((*_NEEDED, *of_records))))
 
@@ -166,26 +169,55 @@ def typed_batches(
     strict: bool,
     zone: tzinfo | None = None,
 ) -> Iterator[pa.RecordBatch]:
-    """Decode batches of records into batches of typed rows, keeping those that match `where`. Raises `SchemaError`."""
+    """Decode batches of records into batches of typed rows, keeping those that match `where`.
+
+    Raises `SchemaError`, and `TombstoneError` if a tombstone would look like a live row.
+    """
     stored = dict(typed.row.fields)
+    if typed.skips_tombstones:
+        batches = map(_without_tombstones, batches)
+    elif not _marks_tombstones(typed):
+        batches = map(_refuse_tombstones, batches)
     if typed.conditions:
         batches = gathered(_matching(batches, typed, schemas, strict, zone), GATHERED_BYTES, GATHERED_ROWS)
-    warn = bool(stored) and DELETED not in typed.names
     for batch, schema in _by_schema(batches, schemas):
-        if warn and batch.column("payload").null_count:
-            warn = False
-            log.warning(
-                "stream %s has tombstones, which are read as rows of nulls. Set columns=*,_deleted to tell them from "
-                "live rows, and write them with deletedColumn=_deleted",
-                batch.column("stream").filter(batch.column("payload").is_null())[0],
-            )
         rows = _decoded(batch, typed.row, schema, strict) if stored else batch
-        columns = [rows.column(name) if name in stored else _record_column(batch, name) for name in typed.names]
+        columns = [_column(name, batch, rows.column(name) if name in stored else None) for name in typed.names]
         yield pa.RecordBatch.from_arrays(columns, names=list(typed.names))
 
 
-def _record_column(batch: pa.RecordBatch, name: str) -> pa.Array:
-    return batch.column("payload").is_null() if name == DELETED else batch.column(METADATA[name])
+def _marks_tombstones(typed: TypedRead) -> bool:
+    """Whether the read outputs a boolean column `_deleted`, which may be one that the stream stores."""
+    stored = dict(typed.row.fields).get(DELETED)
+    return DELETED in typed.names and (stored is None or stored.name == "boolean")
+
+
+def _without_tombstones(batch: pa.RecordBatch) -> pa.RecordBatch:
+    payloads = batch.column("payload")
+    return batch.filter(payloads.is_valid()) if payloads.null_count else batch
+
+
+def _refuse_tombstones(batch: pa.RecordBatch) -> pa.RecordBatch:
+    payloads = batch.column("payload")
+    if payloads.null_count:
+        stream = batch.column("stream").filter(payloads.is_null())[0]
+        raise TombstoneError(
+            f"stream {stream} has a tombstone, which deletes a key and has no row. Set columns=*,{DELETED} to mark "
+            "tombstones, with _key to see their keys, or tombstones=skip to omit them"
+        )
+    return batch
+
+
+def _column(name: str, records: pa.RecordBatch, stored: pa.Array | None) -> pa.Array:
+    """Return an output column, given its decoded values if the stream stores it."""
+    import pyarrow.compute as pc
+
+    if name != DELETED:
+        return records.column(METADATA[name]) if stored is None else stored
+    is_tombstone = records.column("payload").is_null()
+    if stored is None:
+        return is_tombstone
+    return pc.or_kleene(is_tombstone, stored) if pa.types.is_boolean(stored.type) else stored
 
 
 def _matching(
@@ -195,20 +227,18 @@ def _matching(
     strict: bool,
     zone: tzinfo | None,
 ) -> Iterator[tuple[pa.RecordBatch, int]]:
-    """Filter record batches by the `where` conditions on row columns, and yield each with its size in bytes."""
+    """Filter record batches by the `where` conditions on row columns, and yield each with its size in bytes.
+
+    Tombstones are kept, because the rows that they delete may have matched.
+    """
+    import pyarrow.compute as pc
+
     compared = struct_of(field for field in typed.row.fields if any(at.path[0] == field[0] for at in typed.conditions))
-    warn = True
     for batch, schema in _by_schema(batches, schemas):
         # Unless it fails the read, a malformed row must count as null here too.
         rows = _decoded(batch, compared, schema, strict, partial=strict)
-        kept = batch.filter(matching(rows, typed.conditions, zone))
-        if warn and kept.column("payload").null_count < batch.column("payload").null_count:
-            warn = False
-            log.warning(
-                "the condition on stream %s drops tombstones, so deleted keys look live. To keep them, set "
-                "columns=*,_deleted and filter in Spark with `_deleted OR (condition)`",
-                batch.column("stream").filter(batch.column("payload").is_null())[0],
-            )
+        is_tombstone = batch.column("payload").is_null()
+        kept = batch.filter(pc.or_kleene(is_tombstone, matching(rows, typed.conditions, zone)))
         if len(kept):
             yield kept, kept.nbytes
 
