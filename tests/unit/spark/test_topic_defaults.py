@@ -11,7 +11,7 @@ import bookkeeper.spark
 from bookkeeper import RecordTooLargeError
 from bookkeeper.spark import planning
 from bookkeeper.spark.errors import ExportError, SourceChangedError
-from bookkeeper.spark.jobs.export_stream import plan_exports
+from bookkeeper.spark.jobs.export_stream import StreamExport, plan_exports
 from bookkeeper.spark.session import namespace_session
 from bookkeeper.spark.streaming.stream_options import StreamOptions
 from bookkeeper.spark.streaming.stream_planner import StreamPlanner
@@ -105,13 +105,15 @@ def test_the_sink_refuses_what_its_target_does_not_allow(site, value, target, me
 def test_a_checkpoint_and_a_sink_follow_a_stream_that_gains_partitions(site, caplog):
     keys = [str(n) for n in range(20)]
     site.write({"key": keys, "value": ["old"] * 20}, stream="t")
-    strict = site.options(True, stream="t", failOnSourceChange="true")
+    strict = site.options(True, stream="t")
     start = plan(strict, StreamPlanner.latest_offset, plan(strict, StreamPlanner.initial_offset), limited=False)
     site.run(site.topics.add_partitions("t", 3))
     site.write({"key": keys, "value": ["new"] * 20}, stream="t")
     with pytest.raises(SourceChangedError, match="Use subscribe=t"):
         plan(strict, StreamPlanner.latest_offset, start, limited=False)
-    assert 20 < len(site.read(stream="t")) < 40
+    with pytest.raises(SourceChangedError, match="Use subscribe=t"):
+        site.read(stream="t")
+    assert 20 < len(site.read(stream="t", failOnSourceChange="false")) < 40
     assert "partition 0 of a topic with 3 partitions" in caplog.text
     resumed = site.options(True, subscribe="t", rowMode="native", columns="stream,key,payload")
     end = plan(resumed, StreamPlanner.latest_offset, start, limited=False)
@@ -148,7 +150,48 @@ def test_an_export_of_a_topic_has_a_directory_per_partition(site, streams, tmp_p
 
 
 @pytest.mark.parametrize("given", [{}, {"columns": "*,_deleted"}])
-def test_an_export_of_a_stream_has_the_deletion_marker_on_request(site, given, tmp_path):
+def test_an_export_of_a_stream_has_the_deletion_marker(site, given, tmp_path):
     site.write({"id": [0]})
     (planned,) = plan_exports({"uri": site.uri, "stream": "a", **given}, str(tmp_path), append=False, resume=False)
-    assert ("_deleted" in planned.options["columns"]) == bool(given)
+    assert planned.options["columns"].endswith(",_deleted")
+
+
+def finish(planned, **summary):
+    planned.output.manifest.add({**planned.identity, "next_sequence_id": 1, **summary}, [], [])
+
+
+def test_an_export_without_the_deletion_marker_gains_it_on_request_and_keeps_it(site, tmp_path):
+    def planned(**given):
+        return StreamExport({"uri": site.uri, "stream": "a", **given}, str(tmp_path), append=True)
+
+    site.write({"id": [0]})
+    finish(planned(), columns=None)
+    assert "_deleted" not in planned().options["columns"]
+    finish(planned(columns="*,_deleted"))
+    assert "_deleted" in planned().options["columns"]
+
+
+def test_an_export_notices_a_column_that_was_added_meanwhile(site, tmp_path):
+    site.write({"id": [0]})
+    planned = StreamExport({"uri": site.uri, "stream": "a"}, str(tmp_path))
+    planned.check_schema_unchanged()
+    site.write({"id": [1], "refund": [50]})
+    with pytest.raises(ExportError, match="changed during the export"):
+        planned.check_schema_unchanged()
+
+
+def test_an_export_with_a_filter_stops_at_records_that_it_has_not_seen(site, tmp_path):
+    def planned(**given):
+        return StreamExport({"uri": site.uri, "stream": "a", "where": "id = 0", **given}, str(tmp_path), append=True)
+
+    site.write({"id": [0, 1]})
+    finish(planned(), seen_sequence_id=2)
+    assert not planned().has_unseen_records
+    site.write({"id": [0]})
+    site.write({"id": [1]})
+    site.run(site.namespace.truncate("a", "2/0/0"))
+    assert planned().has_unseen_records
+    site.run(site.namespace.truncate("a", "3/0/0"))
+    with pytest.raises(ExportError, match="from sequence id 2 to 2 were truncated"):
+        planned()
+    assert planned(failOnDataLoss="false").start == 1

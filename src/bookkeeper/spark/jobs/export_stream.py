@@ -20,10 +20,12 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 from pyspark.sql import SparkSession
 
+from ... import StreamSchema
 from ...streams.rows.types import leaves
 from ...topics.offsets import stream_offsets
 from ..errors import ExportError, OptionError, plain_errors
 from ..files import join, location_of, make_directory, open_files, publish, sync_file
+from ..option_table import OptionValues
 from ..options import ReadOptions
 from ..session import namespace_session
 from ..streaming.stream_options import StreamOptions
@@ -37,6 +39,8 @@ _PART = re.compile(r"part-\d{19}-\d{19}\.parquet")
 _RESULT = "path string, first long, last long, rows long, payload_bytes long, file_bytes long, sums string"
 _MARKED = f"*,{DELETED}"
 """The only value of the option `columns` that an export takes."""
+_SEEN = "seen_sequence_id"
+"""The manifest's key for the end of the stream when an export with a filter was planned."""
 _TOTALS = ("ledgers", "files", "rows", "bytes", "file_bytes", "damaged_copies", "lost_entries")
 _RECORD = ("sequence_id", "timestamp", "key", "headers")
 
@@ -46,7 +50,7 @@ class StreamExport:
 
     def __init__(self, options: Mapping[str, str], output: str, *, append: bool = False, resume: bool = False) -> None:
         given = {key.lower(): value for key, value in options.items()}
-        marked = given.get("columns", "").replace(" ", "") == _MARKED and bool(given.pop("columns"))
+        requests_marker = given.get("columns", "").replace(" ", "") == _MARKED and bool(given.pop("columns"))
         reads, self.stream = _read_options(given), given["stream"]
         self.output, self._reads = Output(output), reads
         with namespace_session(reads.uri, reads.configuration(), reads.metadata_timeout) as here:
@@ -58,23 +62,32 @@ class StreamExport:
                 "where": given.get("where"),
             }
             schema = here.run(namespace.schema(self.stream))
-        marked = marked and schema is not None
-        self.identity["columns"] = _MARKED if marked else None
+            self.offsets = here.run(stream_offsets(namespace, self.stream)) if "where" in given else None
+            """For an export with a filter: the stream's first and next sequence id before the read."""
         self.start = self._start(append)
-        self.types = (
-            {} if schema is None else {path: str(kind) for path, kind in leaves(schema.row) if kind.name != "void"}
-        )
+        self.stored = set() if schema is None else set(map(str.lower, schema.columns))
+        # Readers take a folder's columns from one file, so an export without the marker gains it only on request.
+        wants_marker = requests_marker or self._earlier().get("columns") == _MARKED or not self.start
+        marked = schema is not None and wants_marker and DELETED not in self.stored
+        self.identity["columns"] = _MARKED if marked else None
+        self.types = _types_of(schema)
         self._check_types()
         self.leftovers = self._leftovers(resume)
         self.contiguous = reads.fail_on_data_loss and "where" not in given
+        self.skips_tombstones = OptionValues(given)["tombstones"] == "skip"
+        self._check_filtered_gap()
         columns = ["payload", *_RECORD] if schema is None else ["*", *(f"_{name}" for name in _RECORD)]
         columns += [DELETED] if marked else []
-        self.stored = set() if schema is None else set(map(str.lower, schema.columns))
         if clash := set(columns[1:]) & self.stored:
             raise ExportError(f"{self.stream} has a column {min(clash)}, which an export adds; write it with Spark")
         self.position = columns[1]
         conditions = filter(None, [given.get("where"), f"sequence_id >= {self.start}"])
         self.options = given | {"columns": ",".join(columns), "where": " and ".join(conditions)}
+
+    def _earlier(self) -> Mapping[str, Any]:
+        """Return the summary of the previous run, which is empty for a new export."""
+        manifest = self.output.manifest
+        return manifest.summary() if manifest.generations else {}
 
     def _start(self, append: bool) -> int:
         root, manifest = self.output.root, self.output.manifest
@@ -89,8 +102,7 @@ class StreamExport:
 
     def _check_types(self) -> None:
         """Raise `ExportError` if a column's type changed since the last export, as Spark cannot read such a mix."""
-        manifest = self.output.manifest
-        before = manifest.summary().get("types", {}) if manifest.generations else {}
+        before = self._earlier().get("types", {})
         for path, kind in self.types.items():
             if before.get(path, kind) != kind:
                 raise ExportError(
@@ -98,13 +110,38 @@ class StreamExport:
                     "stream to another output"
                 )
 
+    def _check_filtered_gap(self) -> None:
+        """Raise `ExportError` if truncation has removed records that no run of a filtered export has seen."""
+        if self.offsets is None or not self._earlier() or not self._reads.fail_on_data_loss:
+            return
+        seen = max(self.start, self._earlier().get(_SEEN, 0))
+        if self.offsets.start > seen:
+            raise ExportError(
+                f"{self.stream}: the records from sequence id {seen} to {self.offsets.start - 1} were truncated, and "
+                "some may have matched the filter. Skip them with failOnDataLoss=false"
+            )
+
+    @property
+    def has_unseen_records(self) -> bool:
+        """Whether a filter sees new records, which the manifest must note even if none matches."""
+        return self.offsets is not None and self.offsets.end > max(self.start, self._earlier().get(_SEEN, 0))
+
+    def check_schema_unchanged(self) -> None:
+        """Raise `ExportError` if the stream's columns have changed since planning, so that the files may lack some."""
+        reads = self._reads
+        with namespace_session(reads.uri, reads.configuration(), reads.metadata_timeout) as here:
+            schema = here.run(here.client.schema(self.stream))
+        if _types_of(schema) != self.types:
+            raise ExportError(f"the schema of {self.stream} changed during the export: repeat it with --resume")
+
     def lost(self, missing: int, expected: int, first: int) -> int:
         """Return how many of the `missing` records of an export were lost rather than removed or hidden. `expected`
         is the sequence id at which the export should start, and `first` is the one at which it does."""
         reads = self._reads
         with namespace_session(reads.uri, reads.configuration(), reads.metadata_timeout) as here:
             segments = here.run(here.client.info(self.stream)).segments
-            if all(each.stored_records == each.records and not each.transactional for each in segments):
+            has_all = all(each.stored_records == each.records and not each.transactional for each in segments)
+            if has_all and not self.skips_tombstones:
                 return missing
             return max(min(here.run(stream_offsets(here.client, self.stream)).start, first) - expected, 0)
 
@@ -113,6 +150,12 @@ class StreamExport:
         if foreign := [name for name in names if not _PART.fullmatch(name)]:
             raise ExportError(f"{self.output.root} holds {foreign[0]}, which is not part of this export")
         return names
+
+
+def _types_of(schema: StreamSchema | None) -> dict[str, str]:
+    if schema is None:
+        return {}
+    return {path: str(kind) for path, kind in leaves(schema.row) if kind.name != "void"}
 
 
 def _read_options(given: Mapping[str, str]) -> ReadOptions:
@@ -139,12 +182,13 @@ def plan_exports(options: Mapping[str, str], output: str, *, append: bool, resum
         )
     plans = []
     for number, stream in enumerate(topic.streams):
-        own, directory = {"columns": _MARKED, **given, "stream": stream}, join(root.location, f"partition={number}")
+        own = {**given, "stream": stream}
+        directory = join(root.location, f"partition={number}")
         # An interrupted export may have finished some partitions.
         plans.append(plan := StreamExport(own, directory, append=append or resume, resume=resume))
         if "partition" in plan.stored:
             raise ExportError(f"{topic.name} has a column partition, which an export adds; write it with Spark")
-        if stream == topic.name:  # by name, the read would warn that it omits the other partitions
+        if stream == topic.name:  # by name, the read would refuse to omit the other partitions
             plan.options["streampattern"] = re.escape(plan.options.pop("stream"))
     return plans
 
@@ -167,6 +211,7 @@ def _export(spark: SparkSession, plan: StreamExport, run_id: str, compression: s
     with spark_errors():
         rows = spark.read.format("bookkeeper").options(**plan.options).load()
         written = rows.mapInArrow(partial(_write_files, output.location, plan.position, compression), _RESULT).collect()
+    plan.check_schema_unchanged()
     files = sorted((each.asDict() for each in written), key=lambda file: file["first"])
     totals = {"rows": "rows", "bytes": "payload_bytes", "file_bytes": "file_bytes"}
     counts = {name: sum(file[key] for file in files) for name, key in totals.items()}
@@ -186,8 +231,10 @@ def _export(spark: SparkSession, plan: StreamExport, run_id: str, compression: s
     output.set_aside(sorted(filter(_PART.fullmatch, stale)))
     counts |= {"ledgers": 0, "files": len(files), "damaged_copies": 0, "lost_entries": lost}
     manifest = ""
-    if files or not output.manifest.generations:
+    if files or plan.has_unseen_records or not output.manifest.generations:
         about = {"run_id": run_id, "written": datetime.now(UTC).isoformat(timespec="seconds"), "next_sequence_id": end}
+        if plan.offsets is not None:
+            about[_SEEN] = plan.offsets.end
         manifest = output.manifest.add({**about, **plan.identity, **counts, "types": plan.types}, [], files)
     return ExportReport(run_id, output.location, manifest=manifest, **counts)
 
