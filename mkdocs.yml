@@ -105,6 +105,7 @@ nav:
   - Build pipelines with Spark:
       - docs/pipelines/tables.md
       - docs/pipelines/aggregation.md
+      - docs/pipelines/table-aggregation.md
       - docs/pipelines/postgres.md
       - docs/pipelines/table-readers.md
       - docs/pipelines/table-privacy.md
