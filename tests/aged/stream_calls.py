@@ -9,6 +9,8 @@ from typing import NamedTuple
 
 from bookkeeper import LATEST, RetentionMode, RetentionPolicy, StreamPolicy, Visibility, WritePolicy
 from bookkeeper.protocol.messages import AddRequest, WriteLacRequest
+from bookkeeper.spark.streaming.offsets import Offset
+from bookkeeper.spark.streaming.progress import KafkaOffsets
 from bookkeeper.spark.streaming.stream_options import StreamOptions
 from bookkeeper.spark.streaming.stream_planner import StreamPlanner
 from bookkeeper.streams.dlsn import DLSN
@@ -274,6 +276,18 @@ async def micro_batch(of):
     return end
 
 
+async def checked_batch(of):
+    await of.driver.check_deletions(of.start, await micro_batch(of))
+
+
+async def progress(of):
+    """Look up Kafka's offsets, as a query on the stream's topic does."""
+    end = await of.driver.query_offset(of.start, limited=True)
+    _, latest = await of.driver.reported(end)
+    reached, _ = await KafkaOffsets().reported(of.driver._streams, end, Offset.from_json(latest))
+    assert reached["offsets"]
+
+
 async def idle_poll(of):
     end = await of.driver.latest_offset(of.start, limited=True)
     assert of.driver.idle_seconds(end) > 0
@@ -309,6 +323,9 @@ SPARK_ROWS = [
     plan("fix_target", lambda cluster, name, _: planner(cluster.ns, name).fix_target()),
     plan("available_offset", lambda cluster, name, _: planner(cluster.ns, name).available_offset()),
     plan("latest_offset", lambda _, __, of: of.driver.latest_offset(of.start, limited=True), prepare=query(**NEW)),
+    plan("query_offset", lambda _, __, of: of.driver.query_offset(of.start, limited=True), prepare=query(**NEW)),
+    plan("reported", lambda _, __, of: progress(of), prepare=query(**NEW)),
+    plan("check_deletions", lambda _, __, of: checked_batch(of), prepare=query(**NEW)),
     plan("idle_seconds", lambda _, __, of: idle_poll(of), prepare=query(**NEW)),
     plan("partitions", lambda _, __, of: micro_batch(of), "running", prepare=query(**NEW)),
     plan("partitions", lambda _, __, of: micro_batch(of), "restarted", prepare=query(restarted=True, **NEW)),

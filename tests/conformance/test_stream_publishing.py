@@ -9,7 +9,13 @@ from contextlib import AsyncExitStack, suppress
 import pytest
 
 from bookkeeper.client.client import BookKeeper
-from bookkeeper.errors import IncorrectParameterError, NotOwnerError, RecordTooLarge, StreamNotFoundError
+from bookkeeper.errors import (
+    IncorrectParameterError,
+    NotOwnerError,
+    RecordTooLarge,
+    StreamNotFoundError,
+    UnsafeOperationError,
+)
 from bookkeeper.metadata.tree import RecordTree, TransactionLimits
 from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.streams.errors import EndOfStreamError, EpochConflictError, StagingLostError, TxidOrderError
@@ -105,10 +111,13 @@ async def test_supersede_replaces_the_records_atomically(stage: Stage) -> None:
         staging = await one.stage("s", epoch)
         key = PublishKey("s", epoch)
         drafts = {"a": [await draft(staging, payload)]}
-        done = await one.publish_segments(drafts, key, staging=staging, supersede=True)
+        with pytest.raises(UnsafeOperationError, match="have not read: reader"):
+            await one.publish_segments(drafts, key, staging=staging, supersede=True)
+        done = await one.publish_segments(drafts, key, staging=staging, supersede=True, force=True)
         assert done == Published(False, {"a": (3 + epoch, 3 + epoch)})
         assert (await one.publish_segments(drafts, key, staging=staging, supersede=True)).already
         assert [record.payload for record in await records(one)] == [payload]
+    await one.subscriptions("a").delete("reader")
     async with one.open_writer("a") as writer:
         await writer.append(b"4")
     assert [record.payload for record in await records(one)] == [b"3", b"4"]
