@@ -6,7 +6,9 @@ import pyarrow.parquet as pq
 import pytest
 
 import bookkeeper.spark
+import bookkeeper.sync
 from bookkeeper.spark.compat import HAS_ADMISSION_CONTROL
+from bookkeeper.spark.jobs.ingestion.schema_change import SchemaChange
 
 from .test_streams import Streams
 
@@ -35,6 +37,18 @@ def test_an_export_marks_or_skips_deletions_and_notes_what_its_filter_has_seen(s
     write((3, "Cy", False))
     assert export("some", where="id = 1")["name"] == ["Ann", None]
     assert json.loads((tmp_path / "some/_manifest/00000001.json").read_text())["seen_sequence_id"] == 4
+
+
+def test_ingest_checks_a_conversion_in_a_grown_topic_with_tombstones(spark, uri):
+    stored = spark.createDataFrame([(1, 5, False), (1, None, True)], "id long, n long, _deleted boolean").coalesce(1)
+    stored.write.format("bookkeeper").mode("append").save(uri=uri, stream="grown", keyColumn="id")
+    with bookkeeper.sync.open_namespace(uri) as namespace:
+        namespace.topics.alter("grown", partitions=2)
+        schema = namespace.schema("grown")
+    rows = spark.createDataFrame([(2, 0.5)], "id long, n double").coalesce(1)
+    change = SchemaChange.of("grown", schema, rows)
+    assert change.converted is not None
+    change.check_conversion(spark, {"uri": uri}, rows, ["grown"])
 
 
 @pytest.mark.skipif(not HAS_ADMISSION_CONTROL, reason="readStream needs Spark 4.2")
