@@ -106,28 +106,33 @@ SECTIONS = (
         "readTimeout": (DURATION, "10s", "Timeout for a bookie's response"),
     }),
     Section("Reading streams and topics", Operation.STREAMS, "requires the stream option", {
-        "stream": (TEXT, None, "One stream. Set exactly one of this and the next five options"),
+        "stream": (TEXT, None, "One stream. Set exactly one of this and the next six options"),
         "streams": (LIST, None, "Several streams. A read has at most 5,000 streams or partitions"),
         "streamPattern": (REGEX, None, "All streams whose full name matches"),
         "subscribe": (LIST, None, "[Topics](pipelines/spark.md#write-and-read-a-topic) to read"),
         "topic": (LIST, None, "An alias of `subscribe`"),
         "subscribePattern": (REGEX, None, "All topics whose full name matches"),
+        "assign": (TEXT, None, 'Some partitions of topics: `{"orders": [0, 2]}`'),
         "waitForStream": (DURATION, None, "How long to wait for a named stream or topic to be created"),
         "rowMode": (_one_of("auto", "native", "kafka", "typed"), "auto", "`auto` gives typed rows if all streams are "
                     "typed at `load()`, with the union of their columns. `native` gives records with encoded payloads, "
                     "and `kafka` Kafka's columns. `typed` requires a schema"),
         "includeHeaders": (BOOLEAN, "false", "Add `headers` to Kafka's columns"),
         "malformedRows": (_one_of("fail", "null"), "fail", "The result for a record of a typed stream that another "
-                          "client wrote without the schema. [Tombstones](reference/spark.md#deletions) are always "
-                          "null"),
+                          "client wrote without the schema"),
+        "tombstones": (_one_of("fail", "skip"), "fail", "A typed read without the column `_deleted` fails at a "
+                       "[tombstone](reference/spark.md#deletions). `skip` omits tombstones from any typed read"),
         "txidAsTimestamp": (BOOLEAN, "true", "Set `false` if transaction ids are not times"),
         "readFrom": (_one_of("auto", "ledger", "archive"), "auto", "For offloaded segments: `auto` prefers the ledger, "
                      "`archive` prefers the file, `ledger` ignores files"),
+        "failOnSourceChange": (BOOLEAN, "true", "`false` reads on after a "
+                               "[change of the source](reference/spark.md#changes-of-the-source), which can omit data"),
         "startingTimestamp": (INTEGER, None, "Start at the first record at or after this time, in epoch milliseconds"),
         "startingOffsetsByTimestamp": (TEXT, None, 'The same per stream: `{"clicks": 1700000000000}`'),
-        "timestampMode": (_one_of("filter", "kafka"), None, "In a batch read of a keyed stream, `filter` (the default) "
-                          "scans for the rows between the times. `kafka` turns each time into an offset, as "
-                          "Kafka and `readStream` do, and so includes late records"),
+        "timestampMode": (_one_of("filter", "kafka"), None, "In a batch read of a keyed stream, `filter` scans for the "
+                          "rows between the times. `kafka` turns each time into an offset, as Kafka and `readStream` "
+                          "do, and so includes late records. The default is `filter`, but a batch read of topics by "
+                          "time must choose"),
         "startingTxid": (INTEGER, None, "Start at the first record with at least this transaction id"),
         "startingOffsetsByTimestampStrategy": (_one_of("error", "latest"), "error",
                                                "`latest` starts at the end if no record is late enough"),
@@ -146,15 +151,15 @@ SECTIONS = (
     }),
     Section("Streaming reads", Operation.QUERIES, "valid only with readStream", {
         "maxRecordsPerTrigger": (COUNT, None, "Maximum records per batch, over all streams"),
+        "maxOffsetsPerTrigger": (COUNT, None, "An alias of `maxRecordsPerTrigger`"),
         "maxEntriesPerTrigger": (COUNT, None, "Maximum entries per batch, counting those that compaction has removed"),
         "maxBytesPerTrigger": (SIZE, None, "Maximum bytes per batch"),
-        "minEntriesPerTrigger": (COUNT, None, "Entries to wait for, except in a run's first batch and `availableNow`"),
-        "maxTriggerDelay": (DURATION, "15min", "The longest wait for `minEntriesPerTrigger`"),
+        "minOffsetsPerTrigger": (COUNT, None, "Records to wait for, except in a run's first batch and `availableNow`"),
+        "minEntriesPerTrigger": (COUNT, None, "Instead of `minOffsetsPerTrigger`: entries to wait for"),
+        "maxTriggerDelay": (DURATION, "15min", "The longest wait for those records or entries"),
         "minPollInterval": (DURATION, "1s", "How often an idle query checks for new records and streams"),
         "sourceId": (TEXT, None, "Store progress as this subscriber, so that retention keeps unread records. Delete "
                      "the subscriber when you retire the query"),
-        "failOnSourceChange": (BOOLEAN, "false", "Stop at a "
-                               "[change of the source](reference/spark.md#changes-of-the-source)"),
     }),
     Section("Selecting ledgers", Operation.LEDGERS | Operation.LEDGER_TABLE, "applies to ledgers, not to streams", {
         "ledgers": (TEXT, None, "`5,10-20,100-` or `all`. A single id must exist; a range may have gaps"),
@@ -204,7 +209,8 @@ SECTIONS = (
                             "time. A date or `timestamp_ntz` is in the session's zone"),
         "txidColumn": (TEXT, None, "Also use this column as the transaction id"),
         "deletedColumn": (TEXT, None, "Where this boolean column is true, write a "
-                          "[tombstone](reference/spark.md#deletions) for the key instead of the row. Not stored"),
+                          "[tombstone](reference/spark.md#deletions) for the key instead of the row. Not stored. "
+                          "With `keyColumn`, the default is `_deleted`; an empty value stores all rows as they are"),
         "omitColumns": (LIST, "", "Columns to leave out of the row, such as a computed key"),
         "streamColumn": (TEXT, None, "Names each row's stream; null means `stream`. Not stored"),
         "rawColumn": (TEXT, None, "Where this column is not null, store its bytes instead of the row. With "
@@ -219,6 +225,7 @@ SECTIONS = (
         "skipEpoch": (INTEGER, None, "Discard this batch number without a comparison if it is the last one committed"),
         "strictReplay": (BOOLEAN, "true", "If `false`, equal row counts can identify a "
                          "[replay](reference/spark.md#replays). No effect in `update` mode on Spark Connect"),
+        "overwriteUnread": (BOOLEAN, "false", "Let an overwrite replace records that a subscriber has not read"),
         "sinkIdReset": (BOOLEAN, "false", "Take over a `sinkId`. `df.write` then writes anything but a replay of the "
                         "last batch, so set it only once"),
         "mergeTargetBytes": (SIZE_OR_ZERO, "16m", "Merge smaller task outputs into one segment; `0` disables merging"),
@@ -293,9 +300,10 @@ _CATALOG_OPTIONS = ("provider", "owner", "location", "comment", "tblproperties")
 
 _KAFKA_EQUIVALENTS = {
     "kafka.bootstrap.servers": "uri",
-    "assign": "streams, with names such as orders/0",
-    "maxoffsetspertrigger": "maxRecordsPerTrigger",
-    "minoffsetspertrigger": "minEntriesPerTrigger",
+    "kafka.group.id": "sourceId, which stores the query's position as a subscriber",
+    "groupidprefix": "sourceId, which stores the query's position as a subscriber",
+    "kafka.compression.type": "compression",
+    "kafkaconsumer.polltimeoutms": "readTimeout",
 }
 
 
@@ -356,6 +364,8 @@ def suggestion(key: str, names: Iterable[str]) -> str:
     """Return an error message's hint at what an unknown option name was meant to be, or an empty string."""
     if key.lower() in _KAFKA_EQUIVALENTS:
         return f"; the equivalent of this Kafka option is {_KAFKA_EQUIVALENTS[key.lower()]}"
+    if key.lower().startswith(("kafka.", "fetchoffset.")):
+        return "; remove it, because no Kafka client is involved. The option profile has the credentials"
     known = {name.lower(): name for name in names}
     near = difflib.get_close_matches(key.lower(), known, 1)
     return f"; did you mean {known[near[0]]}?" if near else ""

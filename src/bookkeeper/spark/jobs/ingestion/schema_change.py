@@ -63,6 +63,8 @@ class SchemaChange:
         for stream in streams if rounded.fields else ():
             options = {key: value for key, value in writing.items() if key in _READING or key.startswith("bk.")}
             options["stream"] = stream
+            options["tombstones"] = "skip"  # they have no values to round
+            options["failOnSourceChange"] = "false"  # `streams` has the other partitions
             old = spark.read.format("bookkeeper").schema(spark_type(rounded)).load(rowMode="typed", **options)
             wanted = struct_of((name, _without_new_fields(kind, new[name])) for name, kind in rounded.fields)
             old.mapInArrow(partial(_check, self.stream, wanted), "unused int").collect()
