@@ -13,6 +13,7 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
+from itertools import takewhile
 from typing import Any
 
 import pyarrow as pa
@@ -43,7 +44,7 @@ from .columns import (
 from .conversions import YEARS_1_TO_9999
 from .deletion_vectors import read_vector, write_vectors
 from .delta_history import CLEANED, DeltaHistory
-from .delta_log import LOG, PARENT_KEY, Action, DeltaLog, Gap, as_json, parsed
+from .delta_log import LOG, PARENT_KEY, Action, DeltaLog, Entry, Gap, as_json, parsed
 from .delta_store import DeltaStore
 from .exchange import RowNumbers
 from .failures import CommitConflictError
@@ -73,7 +74,9 @@ class DeltaFormat(TableFormat):
     def __init__(self, location: str, binding: Binding) -> None:
         place, self.binding = locate(location), binding
         self._store = DeltaStore(place)
-        self.name, self.storage = place.name, Storage(place.name if place.is_local else str(place))
+        self.name, self.storage = place.name, self._store.storage
+        self._options: dict[str, str] = {}
+        """The settings with which the snapshot was opened."""
         self._log = DeltaLog(self.storage, self._store)
         self._history = DeltaHistory(self.storage, self._store, self._log)
         self._number = self._synced = -1
@@ -86,13 +89,20 @@ class DeltaFormat(TableFormat):
         self._counted = -1, 0
         """A commit's number, and the files after it."""
 
+    def exists(self) -> bool:
+        return self._open() is not None
+
     def load(self, initial: DataType) -> None:
+        options = self._store.options()
         if self._number < 0:
             self._table = self._open() or self._create(initial)
         else:
             self.confirm()
-            if self._last[0] > self._number or self._log.has(self._number + 1):
+            if self._options != options:
+                self._table = self._open() or self._table
+            elif self._last[0] > self._number or self._log.has(self._number + 1):
                 self._table.update_incremental()
+        self._options = options
         if self._number != self._table.version():
             self._describe()
 
@@ -100,7 +110,7 @@ class DeltaFormat(TableFormat):
         """Read the table without any cache. Returns None if there is none yet."""
         try:
             exists = not self._store.is_local or self.storage.info("").type != fs.FileType.NotFound
-            table = DeltaTable(self.name, storage_options=self._store.options) if exists else None
+            table = DeltaTable(self.name, storage_options=self._store.options()) if exists else None
         except TableNotFoundError:
             table = None
         except DeltaError as error:
@@ -115,7 +125,7 @@ class DeltaFormat(TableFormat):
         if self._store.is_local:  # `deltalake` would not tell a denial from an outage
             self.storage.locate("")[0].create_dir(f"{self.name}/{LOG}")
         self.storage.delete([CLEANED])
-        table = DeltaTable.create(self.name, schema_of(initial), storage_options=self._store.options)
+        table = DeltaTable.create(self.name, schema_of(initial), storage_options=self._store.options())
         self.binding.check(str(table.metadata().id))
         return table
 
@@ -165,16 +175,33 @@ class DeltaFormat(TableFormat):
         self._log.sync(range(max(self._synced + 1, self._number - 8), self._number + 1))
         self._synced = self._number
 
-    def check_commits(self, *, replays: bool) -> None:
+    def check_commits(self, *, replays: bool) -> int | None:
+        lost = self._lost_statement(self._head, self._checkpoint.version)
         if (gap := self._log.first_gap(self._head, self._checked or self._checkpoint.version)) is not None:
-            before = DeltaTable(self.name, version=gap.number - 1, storage_options=self._store.options)
+            before = DeltaTable(self.name, version=gap.number - 1, storage_options=self._store.options())
             if before.transaction_version(VERSION_KEY) != gap.parent:
                 self._roll_back(gap, before, replays=replays)
-            self.binding.notify(
-                f"another writer has overwritten a commit of the job before version {gap.number}, but a checkpoint has "
-                "that commit, so the other one has no effect; repeat its statement"
-            )
+            lost = self._lost_statement(self._log.read(gap.number - 1), gap.parent) or lost
         self._checked = self._checkpoint.version
+        return lost
+
+    def _lost_statement(self, head: Entry | None, version: int) -> int | None:
+        """Return the commit that has overwritten the job's commit `version`, if it would have changed the table.
+
+        Readers see the job's commit. If the log lacks it, they get it from a checkpoint, which the job wrote at that
+        commit. So the first snapshot that has it is that of the other commit, which readers miss.
+        """
+        entries = self._log.in_place_of(head, version)
+        if not any(each.changes_table for each in entries):
+            return None
+        with_commit = list(takewhile(lambda each: self._version_at(each.number) == version, entries))
+        if with_commit and with_commit[-1].changes_table:
+            return with_commit[-1].number
+        return None
+
+    def _version_at(self, number: int) -> int | None:
+        table = DeltaTable(self.name, version=number, storage_options=self._store.options())
+        return table.transaction_version(VERSION_KEY)
 
     def _roll_back(self, gap: Gap, before: DeltaTable, *, replays: bool) -> None:
         """Restore the version before a gap, as Spark's RESTORE would. The job then reads the later records again."""

@@ -141,6 +141,15 @@ class DeltaLog:
             child = Gap(entry.number, int(entry.info[PARENT_KEY]), changed)
         return child if child is not None and child.parent and entry.number == 0 else found
 
+    def in_place_of(self, head: Entry | None, version: int) -> list[Entry]:
+        """Return the owner's commits where the job's commit `version` should be, newest first, if the log lacks it."""
+        found: list[Entry] = []
+        for entry in takewhile(lambda each: not each.is_restore, self.lineage(head)):
+            if entry.version:
+                return found if entry.version < version else []
+            found.append(entry)
+        return []
+
     def last_state(self, last: int) -> str | None:
         """Return the newest state in the log, even if a RESTORE has undone it."""
         entries = filter(None, takewhile(lambda each: each is not None, map(self.read, range(last, -1, -1))))
