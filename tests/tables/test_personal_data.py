@@ -65,6 +65,14 @@ def test_a_misspelled_omission_stops_the_job_before_it_stores_the_field(delta, t
     assert delta.run(omit="email").remembered_options == "--omit 'email'"
 
 
+def test_an_omitted_name_at_another_path_is_named(delta, tmp_path):
+    delta.send_values({"after": {"n": 1, "Email": "secret"}, "homes": [{"email": "secret", "floor": 1}]})
+    with pytest.raises(JobError, match=r"they have after\.Email, homes\.email; for change events, use --debezium"):
+        delta.run(omit="email")
+    delta.run(omit="after.Email, homes.email", stop_omitting="email")
+    assert not files_with(tmp_path, "secret")
+
+
 @pytest.mark.parametrize("count", [1, 40])
 def test_a_field_is_omitted_from_connects_json_without_a_schema(delta, tmp_path, count):
     delta.send_values(*[{"schema": None, "payload": {"name": "Ann", "email": "secret"}}] * count)

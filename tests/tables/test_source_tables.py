@@ -10,6 +10,7 @@ from tests.support.tables import UPDATES, query
 from .outside.delta_owner import DeltaOwner
 from .test_change_events import OPTIONS, event, wrapped
 from .test_owners import roll_back, version
+from .test_personal_data import files_with
 
 VECTOR = [0.5] * 400
 
@@ -129,6 +130,21 @@ def test_a_table_remembers_an_accepted_change_of_columns(delta, case):
     delta.run(accept=case, **OPTIONS)
     delta.send(change("items", "c", 2, id=2, name="late"), partition=1)
     assert delta.run(**OPTIONS).records == 1
+
+
+@pytest.mark.parametrize("together", [False, True])
+@pytest.mark.parametrize("choice", [{"omit": "mail"}, {"accept": "successor:mail"}])
+def test_a_renamed_omitted_column_stops_the_job_despite_a_snapshot(delta, tmp_path, choice, together):
+    delta.send(change("users", "c", 1, id=1, email="secret"))
+    if not together:
+        delta.run(omit="email", **OPTIONS)
+    delta.send(change("users", "u", 2, id=1, mail="secret"), change("users", "r", 3, id=1, mail="secret"))
+    with pytest.raises(JobError, match=r"lost the omitted column email and gained mail.*--accept successor:mail$"):
+        delta.run(omit="email", **OPTIONS)
+    assert not files_with(tmp_path, "secret")
+    delta.run(**choice, **OPTIONS)
+    assert delta.rows("id") == [(1,)]
+    assert bool(files_with(tmp_path, "secret")) == ("accept" in choice)
 
 
 def test_an_owners_file_before_the_first_batch_is_no_change_of_columns(delta):

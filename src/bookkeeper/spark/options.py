@@ -278,5 +278,5 @@ def check_columns(names: Sequence[str], known: Sequence[str] = COLUMNS) -> tuple
         if name not in known:
             raise OptionError(f"there is no column {name!r}; the columns are {', '.join(known)}")
         if names.count(name) > 1:
-            raise OptionError(f"the column {name} is named twice")
+            raise OptionError(f"the column {name} is named twice; if `*` already includes it, remove it from columns")
     return tuple(names)

@@ -163,6 +163,15 @@ def test_a_row_of_totals_or_units_needs_a_choice(read, text, line, option):
     assert len(read("csv", CLEAN, text, header=True, allowShortRows=True, **{option: "keep"})) == 5
 
 
+@pytest.mark.parametrize("notes", ["Exported on 3 February,,,\n", "\nSource: shop\nPage 1 of 1,,,\n"])
+def test_totals_are_found_above_notes(read, notes):
+    text = CLEAN + ",Total,15.5,\n" + notes
+    with pytest.raises(JobError, match=r"line 4: this looks like a row of totals"):
+        read("csv", text, header=True)
+    assert read("csv", text, totalsRow="skip", **INFER) == ROWS
+    assert len(read("csv", CLEAN + "3,,,\n", totalsRow="skip", **INFER)) == 3
+
+
 def test_rows_that_only_resemble_totals_or_units_are_data(read):
     rows = read("csv", "name,staff\nAcme,n/a\nTotal,3\nBolt,4\nTotal Energies,5\n", header=True, totalsRow="skip")
     assert len(rows) == 4

@@ -104,7 +104,7 @@ class TableOptions:
             metavar="TIME",
             parser=_time_or_never,
             help="Seconds within which deleted rows leave the files, or never. "
-            "Default: as in the last run; at first 7d with merge-on-read.",
+            "Default: as in the last run; at first 7d in the mode latest.",
         ),
     ] = None
     change_columns: Annotated[

@@ -6,7 +6,8 @@ Either may also be data. So each is a bad row, unless the option `unitsRow` or `
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import islice
 
 from .csv_dialect import Dialect
 from .csv_rows import CsvBatch
@@ -17,6 +18,8 @@ _TOTAL = re.compile(
     r"\b\W*",
     re.IGNORECASE,
 )
+MAX_NOTES = 10
+"""How many rows with a single field, such as the date of an export, may follow the totals."""
 _CAUSE = "this looks like a row of {0}; set {0}Row=skip to leave it out, or {0}Row=keep to store it"
 
 
@@ -30,30 +33,41 @@ def with_units_row(batches: Iterable[CsvBatch], line: int, choice: str | None) -
 def with_totals_row(
     batches: Iterable[CsvBatch], dialect: Dialect, choice: str | None, warn: Callable[[str], None]
 ) -> Iterator[CsvBatch]:
-    """Apply the option `totalsRow` to the last row, if it starts with the label of a total and has a figure."""
-    last = None
+    """Apply the option `totalsRow` to a file's last row of figures if it starts with the label of a total, and to the
+    notes below it."""
+    tail: list[CsvBatch] = []
     for batch in batches:
-        if last is not None:
-            yield last
-        last = batch
-    if last is None:
-        return
-    label = _totals_label(last, dialect) if len(last.lines) and choice != "keep" else None
-    if label is not None and choice == "skip" and not _TOTAL.fullmatch(label):
-        warn(f"skipped line {last.lines[-1]} ({label[:40]!r}) as a row of totals")
-    yield last if label is None else _set_aside(last, len(last.lines) - 1, "totals", choice)
+        tail.append(batch)
+        if len(tail) > 2:  # the notes may be in a batch of their own
+            yield tail.pop(0)
+    summary = [] if choice == "keep" else _summary_rows(tail, dialect)
+    for index, row, first_field in summary:
+        if choice == "skip" and not _TOTAL.fullmatch(first_field):
+            warn(f"skipped line {tail[index].lines[row]} ({first_field[:40]!r}) as a row of totals or a note below it")
+        tail[index] = _set_aside(tail[index], row, "totals", choice)
+    yield from tail
 
 
-def _totals_label(batch: CsvBatch, dialect: Dialect) -> str | None:
-    text = batch.texts()[-1].as_py().decode(errors="replace")
-    fields = [field for row in dialect.rows([text], 1) for field in row.fields]
-    filled = [field for field in fields if field.strip()]
+def _summary_rows(tail: Sequence[CsvBatch], dialect: Dialect) -> list[tuple[int, int, str]]:
+    """Return the batch, the index and the first field of the row of totals and of each note, from the last one up."""
+    places = ((index, row) for index in reversed(range(len(tail))) for row in reversed(range(len(tail[index].lines))))
+    found = []
+    for index, row in islice(places, MAX_NOTES + 1):
+        text = tail[index].texts()[row].as_py().decode(errors="replace")
+        filled = [field for each in dialect.rows([text], 1) for field in each.fields if field.strip()]
+        found.append((index, row, filled[0] if filled else ""))
+        is_note = len(filled) <= 1
+        if not is_note:
+            return found if _are_totals(filled, len(tail[index].columns)) else []
+    return []
+
+
+def _are_totals(filled: Sequence[str], width: int) -> bool:
     if not any(re.search(r"\d", field) for field in filled[1:]):
-        return None
-    has_gaps = len(filled) < len(batch.columns)
+        return False
+    has_gaps = len(filled) < width
     # Names such as `Total Energies` start with the word too, but they come in complete rows.
-    is_label = _TOTAL.match(filled[0]) if has_gaps else _TOTAL.fullmatch(filled[0])
-    return filled[0] if is_label else None
+    return bool(_TOTAL.match(filled[0]) if has_gaps else _TOTAL.fullmatch(filled[0]))
 
 
 def _set_aside(batch: CsvBatch, row: int, kind: str, choice: str | None) -> CsvBatch:

@@ -82,7 +82,8 @@ class TextSample:
         if not self._counts or not self._are_strays(self._counts):
             return None
         text = next(iter(self._counts))
-        remedy = f"set nullValue='{text}'" if NULL_TEXT.fullmatch(text) else "correct or remove the row"
+        for_row = "correct or remove the row, declare the column's type so that it is a bad row"
+        remedy = f"set nullValue='{text}'" if NULL_TEXT.fullmatch(text) else for_row
         return f"{self._where(text)}: {text[:60]!r} would turn the {kind}s of {column} into text; {remedy}"
 
     def _most(self, fits: Callable[[str], bool]) -> Sequence[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple
@@ -156,14 +157,17 @@ class BatchWriter:
         audit = ChangeAudit(table, Order(batch.growths), staged, partial(self._refreshes, source, batch, staging))
         row, state = self._evolved(columns, decoding.targets)
         has_rows = bool(columns.row.fields) and any(each.files for each in staged)
-        state = self._with_checked_fields(state, staging, staged, has_rows=has_rows)
+        with _unstaged_on_error(staging):
+            state = self._with_checked_fields(state, staging, staged, columns.row, has_rows=has_rows)
         state = replace(state, started_ms=state.started_ms if state.offset else batch.planned_ms)
         if not source.holds_retention:
             for stream in source.compacted_unread(batch.start, state.started_ms, only_deletions=plan.mode == LATEST):
                 source.report_compaction(stream)
         if (partitions := self._new_partitions(row, has_rows=has_rows)) is not None:
             state = replace(state, options={**state.options, "partition_by": plan.partition_by})
-        if (audited := self._audited(audit, state, row) if plan.mode == LATEST else state) is None:
+        with _unstaged_on_error(staging):
+            audited = self._audited(audit, state, row) if plan.mode == LATEST else state
+        if audited is None:
             return None
         files = table.format.prepare(row, partitions, {})
         if files.replaces_all and (table.state.offset or table.format.file_count()):
@@ -184,7 +188,8 @@ class BatchWriter:
         if audit.needs_labels(sources):
             self.table.commit_options({"source_tables": True})
             return None
-        return audit.check_columns(replace(state, sources=sources), dict(row.fields))
+        state = audit.check_omitted(replace(state, sources=sources))
+        return audit.check_columns(state, dict(row.fields))
 
     def _refreshes(self, source: Source, batch: Batch, staging: Staging) -> Iterator[list[tuple[str, Place]]]:
         for later in source.batches_after(batch.end):
@@ -235,31 +240,26 @@ class BatchWriter:
         return missing.total(), doubtful.total()
 
     def _with_checked_fields(
-        self, state: State, staging: Staging, staged: Sequence[Staged], *, has_rows: bool
+        self, state: State, staging: Staging, staged: Sequence[Staged], row: DataType, *, has_rows: bool
     ) -> State:
         """Remember the omitted fields that records have, and that differ from the key.
 
         Raises `JobError` if one has always equalled the key, or if no record has had it, as after a misspelling.
         """
-        try:
-            samples = {pair for each in staged for pair in each.equals_key}
-            for name in sorted(staging.decoding.unchecked):
-                if (name, False) in samples:
-                    state = replace(state, checked_fields=[*(state.checked_fields or ()), name])
-                elif (name, True) in samples:
-                    raise key_field_error(name)
-            seen = {name for each in staged for name in each.seen}
-            if self.siblings is not None:
-                self.siblings.add_seen(seen)
-                seen |= self.siblings.seen() & staging.decoding.unseen
-            if has_rows or any(each.dead_letters for each in staged):
-                state = self.table.despite([_absence(name) for name in sorted(staging.decoding.unseen - seen)], state)
-                seen = set(staging.decoding.unseen)
-            return replace(state, seen_fields=sorted(seen.union(state.seen_fields or ())) or None)
-        except JobError:
-            storage = staging.storage  # no later run may come to delete the staged values
-            storage.delete([path for path in storage.listing(STAGING) if version_of(path) == staging.version])
-            raise
+        samples = {pair for each in staged for pair in each.equals_key}
+        for name in sorted(staging.decoding.unchecked):
+            if (name, False) in samples:
+                state = replace(state, checked_fields=[*(state.checked_fields or ()), name])
+            elif (name, True) in samples:
+                raise key_field_error(name)
+        seen = {name for each in staged for name in each.seen}
+        if self.siblings is not None:
+            self.siblings.add_seen(seen)
+            seen |= self.siblings.seen() & staging.decoding.unseen
+        if has_rows or any(each.dead_letters for each in staged):
+            state = self.table.despite([_absence(name, row) for name in sorted(staging.decoding.unseen - seen)], state)
+            seen = set(staging.decoding.unseen)
+        return replace(state, seen_fields=sorted(seen.union(state.seen_fields or ())) or None)
 
     def _long_values(self, staged: Sequence[Staged]) -> LongValues:
         seen = LongValues(self.table.state.long_fields)
@@ -385,7 +385,29 @@ class BatchWriter:
             self.table.rearrange(replace(self.table.state, dead_letters=()))
 
 
-def _absence(name: str) -> Doubt:
+@contextmanager
+def _unstaged_on_error(staging: Staging) -> Iterator[None]:
+    """Delete the staged values if the job stops. They may be personal data, and no later run may come to do it."""
+    try:
+        yield
+    except JobError:
+        storage = staging.storage
+        storage.delete([path for path in storage.listing(STAGING) if version_of(path) == staging.version])
+        raise
+
+
+def _absence(name: str, row: DataType) -> Doubt:
+    field = name.rpartition(".")[2]
+    namesakes = [
+        ".".join(part for part in path if part != "element") for path, _ in walk(row) if path[-1].lower() == field
+    ]
+    if namesakes:
+        text = (
+            f"no record has had the omitted field {name}, but they have {', '.join(namesakes)}; for change events, use "
+            f"--debezium and a new table, and otherwise omit those paths and add --stop-omitting '{name}'. To store "
+            "their values, pass"
+        )
+        return Doubt(ABSENT, name, text)
     text = (
         f"no record has had the omitted field {name}; if that is misspelled, correct --omit and add --stop-omitting "
         f"'{name}', and if it is right, pass"

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from .columns import SOURCE_TABLE
-from .doubts import ADDED, DROPPED, NULLS, SEPARATE, TRUNCATION, UNCHANGED, Doubt, case_of
+from .doubts import ADDED, DROPPED, NULLS, SEPARATE, SUCCESSOR, TRUNCATION, UNCHANGED, Doubt, case_of
 from .omission import Omission
 from .ordering import Order, Place, Truncations
 from .source_tables import BEGINNING, Sighting, SourceTables, in_order
@@ -127,6 +127,14 @@ class ChangeAudit:
         is_column = self.table.naming.column((), field) in dict(self.table.values.fields)
         return is_column or self.table.state.legacy or not self._is_wanted(field)
 
+    def check_omitted(self, state: State) -> State:
+        """Raise `DoubtError` if a new column may be an omitted one under another name. No snapshot settles that."""
+        assert state.sources is not None
+        omission = Omission(self.table.omitted())
+        former_names = {new: old for old, new in state.sources.replacements() if omission.concerns(old)}
+        successors = [new for new in former_names if self._is_wanted(new) and not omission.concerns(new)]
+        return self.table.despite([_successor_doubt(new, former_names[new]) for new in successors], state)
+
     def check_columns(self, state: State, stored: Iterable[str]) -> State:
         """Raise `DoubtError` if a change of the columns has outdated rows. The table gets the columns `stored`."""
         assert state.sources is not None
@@ -180,6 +188,14 @@ def _column_doubt(column: str, is_added: bool, outdated: Mapping[str, Place]) ->
         choice = "leave its values in those"
     text = f"{cause}; {_snapshot_of(outdated)} and run the job again, or to {choice}, pass"
     return Doubt(ADDED if is_added else DROPPED, column, text, outdated)
+
+
+def _successor_doubt(column: str, omitted: str) -> Doubt:
+    text = (
+        f"the source has lost the omitted column {omitted} and gained {column}, which may be its new name; add that "
+        "name to --omit, or to store its values, pass"
+    )
+    return Doubt(SUCCESSOR, column, text)
 
 
 def _null_doubt(column: str, outdated: Mapping[str, Place]) -> Doubt:

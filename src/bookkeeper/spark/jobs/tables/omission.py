@@ -44,6 +44,10 @@ class Omission:
         """Return whether a whole top-level field is omitted."""
         return self._omits(f"{field.lower()}.")
 
+    def concerns(self, field: str) -> bool:
+        """Return whether a top-level field or a part of it is omitted."""
+        return self.omits(field) or f"{field.lower()}." in self._parents
+
     def _omits(self, path: str) -> bool:
         """Return whether a path, which ends with a dot, is omitted. A name with dots counts as nested fields."""
         return any(path.startswith(f"{name}.") for name in self.names)

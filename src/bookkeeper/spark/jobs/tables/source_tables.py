@@ -141,6 +141,14 @@ class SourceTables:
                 if not self.is_replaced(order, name, old.last):
                     yield from self._differences(name, old, layout)
 
+    def replacements(self) -> Iterator[tuple[str, str]]:
+        """Yield each pair of a column that a table has lost and one that it has gained at once, as by a rename."""
+        for table in self.tables.values():
+            for old, new in pairwise(table.spans):
+                before = set(self.layouts[old.layout])
+                after = set(self.layouts[new.layout])
+                yield from product(sorted(before - after), sorted(after - before))
+
     def _differences(self, name: str, old: Span, layout: int) -> Iterator[ColumnChange]:
         before, after = set(self.layouts[old.layout]), set(self.layouts[layout])
         for column in sorted((after - before).intersection(self.filled)):
