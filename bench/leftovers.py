@@ -16,7 +16,7 @@ from bookkeeper.metadata import open_driver
 from bookkeeper.metadata.format_level import create_cluster
 from bookkeeper.metadata.tree import Create
 from bookkeeper.runtime.real import RealRuntime
-from bookkeeper.streams.topics import Topics
+from bookkeeper.topics.catalog import Topics
 from tests.support.storage import KEY, configuration, opened
 
 from .results import Figures

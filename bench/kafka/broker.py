@@ -22,7 +22,7 @@ import bookkeeper
 from bookkeeper.broker import BrokerConfiguration
 from bookkeeper.cli.latency import Latencies
 from bookkeeper.runtime.ports import free_port
-from bookkeeper.streams.topics.acls import Acl, Acls, Operation, PatternType, Permission, ResourceType
+from bookkeeper.topics.acls import Acl, Acls, Operation, PatternType, Permission, ResourceType
 
 from .. import meter
 from ..programs.kafka_client import TRANSACTION_PARTITIONS, Work, commit_steadily, transactional_producer

@@ -23,7 +23,7 @@ from bookkeeper import MergingPolicy, StreamPolicy
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord, encode_batch
 from bookkeeper.streams.formats.keyed import encode_keyed
 from bookkeeper.streams.publishing.marker import PublishKey
-from bookkeeper.streams.topics import Topics
+from bookkeeper.topics.catalog import Topics
 
 from . import direct
 from .cluster import Cluster, State

@@ -9,7 +9,7 @@ from bookkeeper import MergingPolicy, StreamPolicy
 from bookkeeper.simulation.workloads.broker.client import encode_batch
 from bookkeeper.streams.formats import label
 from bookkeeper.streams.formats.entry import decode_entry
-from bookkeeper.streams.topics import Topics
+from bookkeeper.topics.catalog import Topics
 
 from . import direct
 from .cluster import Cluster, State

@@ -25,7 +25,10 @@ from confluent_kafka.admin import AdminClient, OffsetSpec
 
 import bookkeeper
 from bookkeeper.runtime.ports import free_port
-from bookkeeper.streams.topics import Topics, group_lag, read_brokers, read_groups
+from bookkeeper.topics.catalog import Topics
+from bookkeeper.topics.groups import read_groups
+from bookkeeper.topics.members import read_brokers
+from bookkeeper.topics.offsets import group_lag
 from tests.chaos.ensemble import Ensemble
 from tests.chaos.etcd import EtcdEnsemble
 from tests.chaos.process import Process, until

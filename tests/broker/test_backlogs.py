@@ -16,7 +16,7 @@ from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.simulation.workloads.broker.client import KafkaClient, KafkaRecord, encode_batch, encode_records
 from bookkeeper.streams.compaction.compactor import Compactor
 from bookkeeper.streams.stream import Stream
-from bookkeeper.streams.topics import Topics
+from bookkeeper.topics.catalog import Topics
 from tests.support.waiting import until, wait_until
 
 from . import java

@@ -16,8 +16,9 @@ import pytest
 import bookkeeper
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.streams.compaction.ledgers import unreferenced
-from bookkeeper.streams.topics import Topics, read_brokers
 from bookkeeper.testing import EmbeddedCluster
+from bookkeeper.topics.catalog import Topics
+from bookkeeper.topics.members import read_brokers
 from tests.chaos.process import PATIENCE, Stuck, until
 from tests.releases.operated import command
 from tests.releases.test_operated_clusters import FREQUENT_COLLECTION

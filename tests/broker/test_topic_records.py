@@ -19,8 +19,8 @@ from bookkeeper.cli.app import app
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.console.service import ConsoleOptions, serve_console
 from bookkeeper.runtime.real import RealRuntime
-from bookkeeper.streams.topics.acls import Acl, Operation, PatternType, ResourceType
 from bookkeeper.testing import EmbeddedCluster
+from bookkeeper.topics.acls import Acl, Operation, PatternType, ResourceType
 from tests.support.browser import chromium
 from tests.support.monitored import view
 from tests.support.schema_registry import SchemaRegistry

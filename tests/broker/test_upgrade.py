@@ -14,9 +14,10 @@ from bookkeeper.runtime.ports import free_port
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.simulation.workloads.broker.client import KafkaClient, KafkaRecord, encode_batch
 from bookkeeper.simulation.workloads.broker.members import Member
-from bookkeeper.streams.topics import OldBrokerError, Topics, read_brokers
 from bookkeeper.testing import EmbeddedCluster
-from bookkeeper.topics.members import LEVEL
+from bookkeeper.topics.catalog import Topics
+from bookkeeper.topics.errors import OldBrokerError
+from bookkeeper.topics.members import LEVEL, read_brokers
 from tests.chaos.process import until
 from tests.long.process import ROOT
 from tests.support.formats import forget_format_level

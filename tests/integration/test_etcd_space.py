@@ -18,7 +18,7 @@ from bookkeeper.http_api.metrics.exposition import Exposition, Windows
 from bookkeeper.metadata.tree import Create
 from bookkeeper.runtime import TaskScope
 from bookkeeper.runtime.real import RealRuntime
-from bookkeeper.streams.topics import Topics
+from bookkeeper.topics.catalog import Topics
 from tests.releases.operated import command
 from tests.support.etcd import QUICK_ELECTION, Etcd
 from tests.support.waiting import until

@@ -23,7 +23,7 @@ from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.simulation.workloads.broker.client import KafkaClient, KafkaRecord, encode_batch
 from bookkeeper.simulation.workloads.broker.transactional import TransactionalProducer
 from bookkeeper.streams.formats.entry import encode_entry
-from bookkeeper.streams.topics import Topics
+from bookkeeper.topics.catalog import Topics
 from bookkeeper.topics.upgrade import upgrade_namespace
 from tests.interop.conftest import PATIENCE, MakeCluster
 from tests.interop.support.cluster import Cluster

@@ -15,7 +15,8 @@ import bookkeeper
 from bookkeeper.administration import Severity
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.runtime.ports import free_port
-from bookkeeper.streams.topics import Topics, read_brokers
+from bookkeeper.topics.catalog import Topics
+from bookkeeper.topics.members import read_brokers
 from tests.broker.kills import COMMAND
 from tests.chaos.process import Process, until
 from tests.releases.record import extract

@@ -147,7 +147,7 @@ def a_restore_ignores_the_newest_segment(monkeypatch):
     "User:left",
 )
 def a_restore_brings_revoked_acls_back(monkeypatch):
-    monkeypatch.setattr("bookkeeper.streams.restoring.roll_forward.restore_acls", returning(None))
+    monkeypatch.setattr("bookkeeper.restoring.roll_forward.restore_acls", returning(None))
 
 
 @breaks(

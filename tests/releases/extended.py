@@ -17,8 +17,8 @@ import bookkeeper.config
 import bookkeeper.sync
 from bookkeeper.errors import NoSuchLedgerError
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord, encode_batch, encode_records
-from bookkeeper.streams.topics import Topics
-from bookkeeper.streams.topics.acls import Acl, Acls, Operation, PatternType, Permission, ResourceType
+from bookkeeper.topics.acls import Acl, Acls, Operation, PatternType, Permission, ResourceType
+from bookkeeper.topics.catalog import Topics
 from tests.support.waiting import until, wait_until
 
 from . import cluster

@@ -26,7 +26,7 @@ from bookkeeper.runtime.ports import PORTS_VARIABLE, free_port
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord, encode_batch
 from bookkeeper.spark.launch import spark_session
-from bookkeeper.streams.topics.acls import Acl, Operation, ResourceType
+from bookkeeper.topics.acls import Acl, Operation, ResourceType
 from tests.long.kafka_load import PASSWORD, READER, WRITER
 from tests.support.tables import FORMATS, encoded
 from tests.support.waiting import until, wait_until

@@ -13,7 +13,7 @@ from bookkeeper.broker.errors import Code
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.simulation.workloads.broker.client import KafkaClient
 from bookkeeper.simulation.workloads.broker.members import Member
-from bookkeeper.streams.topics import OldBrokerError
+from bookkeeper.topics.errors import OldBrokerError
 
 from .record import extract
 

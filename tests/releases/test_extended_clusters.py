@@ -21,7 +21,7 @@ from bookkeeper.protocol.messages import Status
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.simulation.workloads.broker.client import encode_batch
-from bookkeeper.streams.topics.acls import Acls
+from bookkeeper.topics.acls import Acls
 from tests.support.bookie import RawClient, add
 
 from . import cluster, extended

@@ -11,7 +11,7 @@ import pytest
 import bookkeeper
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.streams.features import Feature
-from bookkeeper.streams.topics import OldBrokerError
+from bookkeeper.topics.errors import OldBrokerError
 from bookkeeper.topics.upgrade import lists_of
 from tests.broker.kills import COMMAND, Program
 

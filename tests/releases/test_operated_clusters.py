@@ -13,7 +13,8 @@ from bookkeeper.errors import NoSuchLedgerError
 from bookkeeper.metadata import open_driver
 from bookkeeper.metadata.rebalance_status import read_status
 from bookkeeper.runtime.real import RealRuntime
-from bookkeeper.streams.topics import Topics, read_groups
+from bookkeeper.topics.catalog import Topics
+from bookkeeper.topics.groups import read_groups
 from tests.support.waiting import until, wait_until
 
 from . import cluster, operated

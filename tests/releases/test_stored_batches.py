@@ -10,7 +10,7 @@ import pytest
 import bookkeeper
 from bookkeeper.broker import Broker, BrokerConfiguration
 from bookkeeper.runtime.ports import free_port
-from bookkeeper.streams.topics import OldBrokerError
+from bookkeeper.topics.errors import OldBrokerError
 
 from .record import extract
 

@@ -18,8 +18,8 @@ from bookkeeper.streams.names.logs import Logs
 from bookkeeper.streams.retention.policies import encode_policy
 from bookkeeper.streams.segments.receipts import RECEIPT_KEY, Receipt
 from bookkeeper.streams.settings import StreamSettings
-from bookkeeper.streams.topics import Topics
-from bookkeeper.streams.topics.acls import Acl, Acls, Operation, Permission, ResourceType
+from bookkeeper.topics.acls import Acl, Acls, Operation, Permission, ResourceType
+from bookkeeper.topics.catalog import Topics
 from bookkeeper.topics.credentials import Credentials
 
 from .test_roll_forward import GC_SECONDS, Died, simulated

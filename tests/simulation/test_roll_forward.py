@@ -46,8 +46,8 @@ from bookkeeper.streams.retention.offloaded import Offloaded
 from bookkeeper.streams.rows.ddl import parse_columns
 from bookkeeper.streams.segments import receipts
 from bookkeeper.streams.stream import Stream
-from bookkeeper.streams.topics import Topics
-from bookkeeper.streams.topics.acls import Operation
+from bookkeeper.topics.acls import Operation
+from bookkeeper.topics.catalog import Topics
 from tests.support.archives import files_in, offload
 
 from .scenario import play

@@ -16,7 +16,7 @@ from pyarrow import orc
 import bookkeeper.spark
 from bookkeeper.spark.errors import ExportError, JobError, OptionError
 from bookkeeper.streams.dlsn import DLSN
-from bookkeeper.streams.topics import Topics
+from bookkeeper.topics.catalog import Topics
 from tests.support import file_writers
 from tests.support.file_events import BY_CONTENT, Source
 from tests.support.scale import scaled

@@ -18,7 +18,7 @@ from bookkeeper.metadata.restores import RestoreRecords
 from bookkeeper.record_format import RecordFormat, Style
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.streams.publishing.marker import Marker, decode_marker, encode_marker
-from bookkeeper.streams.topics.acls import Acls
+from bookkeeper.topics.acls import Acls
 from bookkeeper.topics.credentials import Credentials
 from bookkeeper.topics.tables import Table
 

@@ -10,10 +10,7 @@ The names needed to write and read are exported here. `bookkeeper` has them too,
 """
 
 import importlib
-import sys
 from typing import TYPE_CHECKING, Any
-
-from .moved import MovedModules
 
 if TYPE_CHECKING:
     from .. import Namespace, open_namespace
@@ -24,8 +21,6 @@ if TYPE_CHECKING:
     from .writing.writer import StreamWriter
 
 __all__ = ["EARLIEST", "LATEST", "Namespace", "Position", "Record", "StreamReader", "StreamWriter", "open_namespace"]
-
-sys.meta_path.insert(0, MovedModules())
 
 
 def _load(name: str) -> Any:

@@ -13,7 +13,8 @@ from collections import Counter
 import bookkeeper
 from bookkeeper.errors import BookKeeperError
 from bookkeeper.runtime.ports import free_port
-from bookkeeper.streams.topics import Topics, partition_offsets
+from bookkeeper.topics.catalog import Topics
+from bookkeeper.topics.offsets import partition_offsets
 from tests.broker import java
 from tests.broker.kills import COMMAND, Program
 from tests.chaos.diagnosis import expect_diagnosis

@@ -1,7 +1,7 @@
 """The advice for ACLs."""
 
 import bookkeeper
-from bookkeeper.streams.topics.acls import Acls, read_stored
+from bookkeeper.topics.acls import Acls, read_stored
 from tests.unit.broker.test_acl_ranges import store_as_release_0_3_0
 from tests.unit.broker.test_acls import ME, acl
 

@@ -14,8 +14,8 @@ from bookkeeper.runtime.ports import free_port
 from bookkeeper.streams.compaction.compactor import Compactor
 from bookkeeper.streams.policies.writing import Visibility, WritePolicy
 from bookkeeper.streams.segments import abandoned
-from bookkeeper.streams.topics import Topics
 from bookkeeper.streams.writing.segment_writer import SegmentWriter
+from bookkeeper.topics.catalog import Topics
 from tests.support.archives import expire_like_0_7, files_in, offload
 from tests.support.formats import forget_format_level
 from tests.support.waiting import until

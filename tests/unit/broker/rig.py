@@ -11,7 +11,7 @@ from bookkeeper.simulation.workloads.broker.brokers import SimulatedBrokers
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord, encode_batch
 from bookkeeper.simulation.workloads.simulation import Simulation
 from bookkeeper.simulation.workloads.streams.base import namespace_on
-from bookkeeper.streams.topics import Topics
+from bookkeeper.topics.catalog import Topics
 
 CLIENT = "client"
 

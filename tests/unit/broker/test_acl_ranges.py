@@ -7,8 +7,8 @@ import pytest
 
 from bookkeeper.broker.access.authorizer import TOPIC, Access, AclIndex
 from bookkeeper.broker.errors import Code
-from bookkeeper.streams.topics import OldBrokerError
-from bookkeeper.streams.topics.acls import AclFilter, Acls, InvalidAclError, Operation, read_stored
+from bookkeeper.topics.acls import AclFilter, Acls, InvalidAclError, Operation, read_stored
+from bookkeeper.topics.errors import OldBrokerError
 
 from .rig import simulated
 from .test_acls import ME, ON, acl, creation

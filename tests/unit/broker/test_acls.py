@@ -12,8 +12,8 @@ from bookkeeper.broker.errors import Code
 from bookkeeper.broker.network.messages import VERSIONS
 from bookkeeper.errors import StreamMetadataError
 from bookkeeper.simulation.workloads.broker.client import produce_request
-from bookkeeper.streams.topics import OldBrokerError, TopicLimitError
-from bookkeeper.streams.topics.acls import Acl, AclFilter, Acls, Operation, PatternType, Permission, ResourceType
+from bookkeeper.topics.acls import Acl, AclFilter, Acls, Operation, PatternType, Permission, ResourceType
+from bookkeeper.topics.errors import OldBrokerError, TopicLimitError
 
 from .rig import batch_of, simulated
 

@@ -16,7 +16,7 @@ from bookkeeper import (
 )
 from bookkeeper.broker.errors import Code
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord
-from bookkeeper.streams.topics.acls import Acl, AclFilter, Operation, ResourceType
+from bookkeeper.topics.acls import Acl, AclFilter, Operation, ResourceType
 from bookkeeper.topics.group_admin import GroupAdmin
 
 from .rig import simulated

@@ -10,8 +10,9 @@ from bookkeeper.broker.errors import Code
 from bookkeeper.broker.partitions.appender import load_producers
 from bookkeeper.client.store import Calls
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord
-from bookkeeper.streams.topics import InvalidTopicConfigError, OldBrokerError, Topic
 from bookkeeper.topics.configs import config_warnings
+from bookkeeper.topics.errors import InvalidTopicConfigError, OldBrokerError
+from bookkeeper.topics.topic import Topic
 from tests.support.waiting import until
 
 from .rig import simulated

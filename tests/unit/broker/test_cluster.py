@@ -14,7 +14,11 @@ from bookkeeper.errors import ConfigurationError
 from bookkeeper.simulation.workloads.broker.client import produce_request, produce_result
 from bookkeeper.simulation.workloads.streams.base import namespace_on
 from bookkeeper.simulation.world.cluster import STORE
-from bookkeeper.streams.topics import Topic, Topics, group_lag, group_progress, read_brokers, read_groups
+from bookkeeper.topics.catalog import Topics
+from bookkeeper.topics.groups import read_groups
+from bookkeeper.topics.members import read_brokers
+from bookkeeper.topics.offsets import group_lag, group_progress
+from bookkeeper.topics.topic import Topic
 
 from .rig import CLIENT, batch_of, simulated
 

@@ -8,7 +8,8 @@ import pytest
 from bookkeeper import StreamWriter
 from bookkeeper.broker.errors import Code
 from bookkeeper.errors import NotOwnerError
-from bookkeeper.topics import groups, read_groups
+from bookkeeper.topics import groups
+from bookkeeper.topics.groups import read_groups
 
 from .rig import simulated
 

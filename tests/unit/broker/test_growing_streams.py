@@ -6,7 +6,7 @@ import pytest
 
 from bookkeeper import EARLIEST, Codec, RetentionMode, RetentionPolicy, StreamPolicy
 from bookkeeper.broker.errors import Code
-from bookkeeper.streams.topics import TopicError
+from bookkeeper.topics.errors import TopicError
 
 from .rig import simulated
 

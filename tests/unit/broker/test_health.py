@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager, suppress
 import pytest
 
 from bookkeeper.doctor.namespaces.topics import topic_findings
-from bookkeeper.streams.topics import read_brokers
+from bookkeeper.topics.members import read_brokers
 from bookkeeper.topics.reports import BrokerReports
 
 from .rig import CLIENT, batch_of, simulated

@@ -13,13 +13,16 @@ from bookkeeper.administration.backup.namespaces import read_namespace, write_na
 from bookkeeper.broker.cluster.assignment import assign
 from bookkeeper.errors import ServiceUnavailable, StreamMetadataError
 from bookkeeper.streams.features import Feature
-from bookkeeper.streams.topics.acls import Acl, AclList, Acls, Operation, ResourceType
-from bookkeeper.topics import Topic, TopicLimitError, Topics, topic_list
+from bookkeeper.topics import topic_list
+from bookkeeper.topics.acls import Acl, AclList, Acls, Operation, ResourceType
+from bookkeeper.topics.catalog import Topics
 from bookkeeper.topics.credentials import Credential, Credentials
+from bookkeeper.topics.errors import TopicLimitError
 from bookkeeper.topics.growth import Growths
 from bookkeeper.topics.lists import LargeTable
 from bookkeeper.topics.parts import bucket_of, parts_directory
 from bookkeeper.topics.revocations import UnsavedRevocation
+from bookkeeper.topics.topic import Topic
 from bookkeeper.topics.upgrade import lists_of, upgrade_namespace
 from tests.support.formats import forget_format_level
 

@@ -3,8 +3,8 @@
 import pytest
 
 from bookkeeper.streams.features import Feature
-from bookkeeper.streams.topics import OldBrokerError, read_brokers
-from bookkeeper.topics.members import exclude_old_brokers
+from bookkeeper.topics.errors import OldBrokerError
+from bookkeeper.topics.members import exclude_old_brokers, read_brokers
 
 from .rig import simulated
 

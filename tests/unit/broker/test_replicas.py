@@ -11,7 +11,7 @@ from bookkeeper import ConfigurationError, Namespace, Replication, StreamPolicy,
 from bookkeeper.broker import BrokerConfiguration
 from bookkeeper.broker.errors import Code
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord
-from bookkeeper.topics import InvalidTopicConfigError
+from bookkeeper.topics.errors import InvalidTopicConfigError
 from bookkeeper.topics.producer import REFRESH_SECONDS
 
 from .rig import batch_of, simulated

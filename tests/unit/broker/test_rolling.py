@@ -7,9 +7,9 @@ import pytest
 from bookkeeper import RetentionMode, RetentionPolicy, StreamPolicy, WritePolicy
 from bookkeeper.broker.partitions import partition
 from bookkeeper.streams.retention.policies import encode_policy
-from bookkeeper.streams.topics import Topic
 from bookkeeper.topics.configs import STREAM_ROLL_AGE, configured_settings, effective_policy
 from bookkeeper.topics.rolling import with_rolling
+from bookkeeper.topics.topic import Topic
 
 from .rig import simulated
 

@@ -11,9 +11,12 @@ from bookkeeper.errors import StreamConflictError
 from bookkeeper.simulation.workloads.simulation import Died
 from bookkeeper.simulation.workloads.streams.base import namespace_on
 from bookkeeper.streams.segments.ledgers import StreamLedgers
-from bookkeeper.topics import Topic, TopicExistsError, Topics, catalog, partition_offsets, topic_list
+from bookkeeper.topics import catalog, topic_list
+from bookkeeper.topics.catalog import Topics
 from bookkeeper.topics.changes import TopicChanges
-from bookkeeper.topics.topic import State
+from bookkeeper.topics.errors import TopicExistsError
+from bookkeeper.topics.offsets import partition_offsets
+from bookkeeper.topics.topic import State, Topic
 
 from .rig import simulated
 

@@ -10,8 +10,8 @@ from typer.testing import CliRunner
 import bookkeeper.sync
 from bookkeeper.cli.app import app
 from bookkeeper.errors import NotOwnerError
-from bookkeeper.streams.topics import CommittedOffset, StoredGroup
 from bookkeeper.testing import EmbeddedCluster
+from bookkeeper.topics.groups import CommittedOffset, StoredGroup
 from tests.support.archives import files_in, offload
 
 

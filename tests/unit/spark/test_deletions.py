@@ -7,7 +7,7 @@ from bookkeeper import UnsafeOperationError
 from bookkeeper.spark.errors import OptionError, TombstoneError
 from bookkeeper.spark.streaming.typed_rows import default_schema, read_options, typed_batches
 from bookkeeper.streams.errors import SchemaError
-from bookkeeper.streams.topics import Topics
+from bookkeeper.topics.catalog import Topics
 from tests.support.sink import records, write
 
 from .test_writing import namespace as namespace

@@ -15,7 +15,7 @@ from bookkeeper.spark.jobs.export_stream import StreamExport, plan_exports
 from bookkeeper.spark.session import namespace_session
 from bookkeeper.spark.streaming.stream_options import StreamOptions
 from bookkeeper.spark.streaming.stream_planner import StreamPlanner
-from bookkeeper.streams.topics import Topics
+from bookkeeper.topics.catalog import Topics
 from tests.support import sink
 
 from .test_compacted import cluster as cluster

@@ -14,7 +14,8 @@ from bookkeeper.spark.streaming.stream_planner import StreamPlanner
 from bookkeeper.spark.writing import writers
 from bookkeeper.spark.writing.partitioning import murmur2
 from bookkeeper.streams.errors import SchemaError
-from bookkeeper.streams.topics import TopicNotFoundError, Topics
+from bookkeeper.topics.catalog import Topics
+from bookkeeper.topics.errors import TopicNotFoundError
 from tests.support.sink import records, write
 
 from .test_writing import namespace as namespace

@@ -13,7 +13,7 @@ from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.publishing import publisher
 from bookkeeper.streams.retention import paging
 from bookkeeper.streams.stream import Stream
-from bookkeeper.streams.topics import Topics
+from bookkeeper.topics.catalog import Topics
 from bookkeeper.topics.configs import compaction_policy
 from tests.support.scale import scaled
 

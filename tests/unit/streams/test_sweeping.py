@@ -15,7 +15,7 @@ from bookkeeper.streams.names.retired import is_retired
 from bookkeeper.streams.publishing import publisher, removal
 from bookkeeper.streams.publishing.marker import encode_marker
 from bookkeeper.streams.publishing.targets import extended
-from bookkeeper.streams.topics import Topics
+from bookkeeper.topics.catalog import Topics
 from tests.support.interleaving import before
 
 

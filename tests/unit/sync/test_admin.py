@@ -9,8 +9,8 @@ import pytest
 import bookkeeper
 import bookkeeper.sync
 from bookkeeper.runtime.loop_thread import LoopThread
-from bookkeeper.streams.topics.acls import Acl, Operation, ResourceType
 from bookkeeper.sync.operations import Operations, blocking
+from bookkeeper.topics.acls import Acl, Operation, ResourceType
 
 from .test_streams import bk, cluster, namespace
 

@@ -25,7 +25,7 @@ from ....streams.reading.reader import StreamReader
 from ....streams.reading.segment_list import retained
 from ....streams.reading.starts import EARLIEST, SequenceId, StartAt, TxId
 from ....streams.stream import Stream
-from ....topics import Topics
+from ....topics.catalog import Topics
 from ....topics.errors import TopicNotFoundError
 from ...checkers.compaction import CLOCK_ERROR, LEDGER_RECORD, LONG_GRACE, CompactionChecker
 from ...checkers.history import Violation

@@ -26,7 +26,7 @@ from ....spark.writing.tasks import Batch, TaskResult, TaskWriter
 from ....streams.formats.binding import Binding, encode_binding
 from ....streams.names.namespaces import CLUSTER, bind
 from ....streams.segments.tags import ledger_ids
-from ....topics import Topics
+from ....topics.catalog import Topics
 from ...checkers.compaction import LONG_GRACE
 from ...checkers.history import Violation
 from ...checkers.records import RecordChecker, Stream

@@ -27,7 +27,7 @@ from ....broker.network.messages import Message
 from ....client.client import BookKeeper
 from ....errors import BookKeeperError
 from ....namespace.namespace import Namespace
-from ....topics import Topics
+from ....topics.catalog import Topics
 from ....topics.errors import TopicExistsError, TopicNotFoundError
 from ....topics.replicas import MIN_INSYNC
 from ...checkers.history import Violation

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from .... import SchemaError, TopicRecord
 from ....errors import BookKeeperError
+from ....namespace.tools.search import contains
 from ....streams.rows.values import to_json
-from ....streams.tools.search import contains
 from ....version import install_hint
 from ...errors import OptionError
 

@@ -25,8 +25,8 @@ from ....errors import BookKeeperError
 from ....streams.rows.ddl import parse_columns
 from ....streams.rows.types import DataType
 from ....streams.rows.vectors import arrow_type
-from ....streams.topics.catalog import Topics
-from ....streams.topics.errors import TopicNotFoundError
+from ....topics.catalog import Topics
+from ....topics.errors import TopicNotFoundError
 from ...errors import JobError, OptionError
 from ...session import Connected, namespace_session
 from ...streaming.subscription import Subscription

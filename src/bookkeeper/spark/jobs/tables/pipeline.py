@@ -19,7 +19,7 @@ from pyarrow import fs
 from .... import Namespace
 from ....metadata.walking import gather_bounded
 from ....streams.rows.types import DataType
-from ....streams.topics.transactions.blockages import Blockage
+from ....topics.transactions.blockages import Blockage
 from ...errors import OptionError
 from ...files import locate
 from ...planning import AT_ONCE

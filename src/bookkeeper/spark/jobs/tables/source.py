@@ -18,9 +18,9 @@ from ....metadata.records.store import RoleRefused
 from ....metadata.walking import gather_bounded
 from ....streams.dlsn import DLSN
 from ....streams.stream import Stream
-from ....streams.topics.catalog import Topics
-from ....streams.topics.topic import is_topic_name
-from ....streams.topics.transactions.blockages import Blockage, find_blockages
+from ....topics.catalog import Topics
+from ....topics.topic import is_topic_name
+from ....topics.transactions.blockages import Blockage, find_blockages
 from ...planning import AT_ONCE
 from ...session import Connected
 from ...streaming.admission import UNLIMITED

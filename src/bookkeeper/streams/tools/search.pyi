@@ -1,1 +1,0 @@
-from ...namespace.tools.search import *  # noqa: F403

@@ -1,1 +1,0 @@
-from ...topics.acls import *  # noqa: F403

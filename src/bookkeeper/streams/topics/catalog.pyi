@@ -1,1 +1,0 @@
-from ...topics.catalog import *  # noqa: F403

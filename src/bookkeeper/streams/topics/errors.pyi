@@ -1,1 +1,0 @@
-from ...topics.errors import *  # noqa: F403

@@ -1,1 +1,0 @@
-from ...topics.topic import *  # noqa: F403

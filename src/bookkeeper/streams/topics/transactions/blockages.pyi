@@ -1,1 +1,0 @@
-from ....topics.transactions.blockages import *  # noqa: F403
