@@ -16,7 +16,7 @@ from deltalake import write_deltalake
 import bookkeeper.spark
 import bookkeeper.sync
 from bookkeeper import KeyedRecord
-from bookkeeper.spark.jobs.tables.iceberg_folder import FolderCatalog
+from bookkeeper.tables.formats.iceberg.folder import FolderCatalog
 
 from ..results import Figures
 from ..run import Run

@@ -16,8 +16,12 @@ from typing import Any
 import pandas  # noqa: F401 - so that no measurement includes an import
 
 import bookkeeper.spark
-from bookkeeper.spark.jobs.tables import delta, iceberg, iceberg_snapshots, job, layout, pipeline  # noqa: F401
 from bookkeeper.spark.launch import spark_session
+from bookkeeper.tables import job, pipeline  # noqa: F401
+from bookkeeper.tables.formats.delta import table as delta  # noqa: F401
+from bookkeeper.tables.formats.iceberg import snapshots as iceberg_snapshots
+from bookkeeper.tables.formats.iceberg import table as iceberg  # noqa: F401
+from bookkeeper.tables.storage import layout  # noqa: F401
 
 from .. import meter
 
@@ -52,7 +56,7 @@ def _clock(seconds: int) -> Callable[[], int]:
         return int((start + ahead) * 1000)
 
     if seconds:
-        cleaning = sys.modules.get("bookkeeper.spark.jobs.tables.cleaning")  # a baseline may lack it
+        cleaning = sys.modules.get("bookkeeper.tables.cleaning")  # a baseline may lack it
         for module in filter(None, (pipeline, cleaning, iceberg, iceberg_snapshots)):
             vars(module)["time"] = SimpleNamespace(time=lambda: start + ahead, monotonic=lambda: ahead)
     return advance

@@ -20,7 +20,9 @@ from typing import Any
 import pandas  # noqa: F401 - so that no measurement includes an import
 
 import bookkeeper.spark
-from bookkeeper.spark.jobs.tables import delta, job, layout, runner, source  # noqa: F401
+from bookkeeper.tables import job, runner, source  # noqa: F401
+from bookkeeper.tables.formats.delta import table as delta  # noqa: F401
+from bookkeeper.tables.storage import layout  # noqa: F401
 
 LIMITS = {
     "layout": ("FILE_BYTES", "SMALL_BYTES"),
@@ -37,7 +39,7 @@ def scale_limits(factor: float) -> None:
     """A baseline lacks some of these limits."""
     for name, limits in LIMITS.items():
         with suppress(ImportError):
-            settings = vars(import_module(f"bookkeeper.spark.jobs.tables.{name}"))
+            settings = vars(import_module(f"bookkeeper.tables.{name}"))
             settings.update({each: max(1, int(settings[each] * factor)) for each in limits if each in settings})
     layout.packed.__defaults__ = (layout.FILE_BYTES,)
     for name in source._DEFAULTS.keys() & {"maxbytespertrigger", "targetpartitionbytes"}:

@@ -111,7 +111,7 @@ def a_repeated_batch_is_written_again(monkeypatch):
 def a_restarted_table_job_ignores_its_checkpoint(monkeypatch):
     from dataclasses import replace
 
-    from bookkeeper.spark.jobs.tables.table import Table
+    from bookkeeper.tables.table import Table
 
     def from_the_start(self, read=Table._read_checkpoint):
         read(self)
@@ -127,7 +127,7 @@ def a_restarted_table_job_ignores_its_checkpoint(monkeypatch):
     r"of row \d+ is .*, not ",
 )
 def an_update_loses_the_long_values_that_it_omits(monkeypatch):
-    monkeypatch.setattr("bookkeeper.spark.jobs.tables.decoding.unavailable_fields", lambda row: [])
+    monkeypatch.setattr("bookkeeper.tables.serde.decoding.unavailable_fields", lambda row: [])
 
 
 @breaks(

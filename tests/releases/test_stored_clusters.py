@@ -110,7 +110,7 @@ def rows(namespace):
 
 
 def check_ingest_checkpoint(namespace):
-    from bookkeeper.spark.jobs.ingestion.checkpoint import Checkpoint
+    from bookkeeper.ingest.checkpoint import Checkpoint
 
     checkpoint = Checkpoint(f"file://{cluster.ROOT}/ingested", namespace.last_published)
     checkpoint.load("typed", None, namespace.exists)

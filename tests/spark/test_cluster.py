@@ -19,8 +19,10 @@ from pyspark.sql import SparkSession
 import bookkeeper.spark
 import bookkeeper.sync
 from bookkeeper.spark import read_ledgers
-from bookkeeper.spark.jobs.tables import latest, layout, runner, source
 from bookkeeper.spark.launch import spark_session
+from bookkeeper.tables import runner, source
+from bookkeeper.tables.storage import layout
+from bookkeeper.tables.upsert import latest
 from tests.support.tables import Pipeline, rows
 from tests.support.waiting import wait_until
 

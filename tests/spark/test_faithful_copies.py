@@ -7,8 +7,8 @@ import pytest
 
 import bookkeeper.spark
 import bookkeeper.sync
+from bookkeeper.ingest.schema_change import SchemaChange
 from bookkeeper.spark.compat import HAS_ADMISSION_CONTROL
-from bookkeeper.spark.jobs.ingestion.schema_change import SchemaChange
 
 from .test_streams import Streams
 

@@ -194,7 +194,7 @@ def test_a_streaming_checkpoint_is_continued(folder, spark):
 
 @pytest.mark.long
 def test_tasks_keep_the_file_order_after_an_empty_batch(folder, monkeypatch):
-    monkeypatch.setattr("bookkeeper.spark.jobs.ingestion.frames.MAX_TASK_FILES", 1)
+    monkeypatch.setattr("bookkeeper.ingest.frames.MAX_TASK_FILES", 1)
     assert folder.ingest({"0": "n\n"}, **CSV).rows == 0
     files = {"1": "n\n1\n", "2": "n\n" + "2\n" * 5000, "10": "n\n2.5\n"}
     folder.ingest(files, format="csv", reading={"header": True, "inferSchema": True})

@@ -18,7 +18,7 @@ import bookkeeper.spark
 import bookkeeper.sync
 from bookkeeper.cli.app import app
 from bookkeeper.spark.errors import JobError, OptionError
-from bookkeeper.spark.jobs.tables import runner
+from bookkeeper.tables import runner
 from tests.support import pages
 from tests.support.s3 import BUCKET
 from tests.support.schema_registry import SchemaRegistry

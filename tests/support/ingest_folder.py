@@ -9,10 +9,10 @@ from types import SimpleNamespace
 import pyarrow as pa
 import pytest
 
+from bookkeeper.ingest import checkpoint as checkpoints
+from bookkeeper.ingest.job import IngestPlan, Run
+from bookkeeper.ingest.parsing.scanning import FILE, TEXT
 from bookkeeper.spark.errors import JobError
-from bookkeeper.spark.jobs.ingest import IngestPlan, Run
-from bookkeeper.spark.jobs.ingestion import checkpoint as checkpoints
-from bookkeeper.spark.jobs.ingestion.scanning import FILE, TEXT
 from bookkeeper.streams.publishing.marker import Marker
 
 SPARK = SimpleNamespace(conf={}, sparkContext=SimpleNamespace(defaultParallelism=1))

@@ -1,7 +1,7 @@
 """Ingest's scanner for tests that read whole files instead of surveyed parts."""
 
+from bookkeeper.ingest.parsing import scanning
 from bookkeeper.spark.errors import JobError
-from bookkeeper.spark.jobs.ingestion import scanning
 
 
 class Scanner(scanning.Scanner):

@@ -12,8 +12,9 @@ from deltalake import DeltaTable
 from pyarrow import fs
 from pyiceberg.table import update
 
-from bookkeeper.spark.jobs.tables import delta_protocol, pipeline
-from bookkeeper.spark.jobs.tables.storage import Storage
+from bookkeeper.tables import pipeline
+from bookkeeper.tables.formats.delta import protocol as delta_protocol
+from bookkeeper.tables.storage.files import Storage
 
 DAY = 86_400
 

@@ -7,8 +7,11 @@ import pytest
 from pyiceberg.catalog import load_catalog
 
 import bookkeeper.sync
-from bookkeeper.spark.jobs.tables import exchange, iceberg_catalog, job, latest, runner, source
 from bookkeeper.spark.session import close_idle
+from bookkeeper.tables import job, runner, source
+from bookkeeper.tables.formats.iceberg import catalog as iceberg_catalog
+from bookkeeper.tables.storage import exchange
+from bookkeeper.tables.upsert import latest
 from bookkeeper.testing import EmbeddedCluster
 from tests.support.tables import FORMATS, Pipeline
 

@@ -1,15 +1,15 @@
 """Crashes the job after any of its steps."""
 
-from bookkeeper.spark.jobs.tables.delta import DeltaFormat
-from bookkeeper.spark.jobs.tables.delta_log import DeltaLog
-from bookkeeper.spark.jobs.tables.iceberg import IcebergFormat
-from bookkeeper.spark.jobs.tables.iceberg_folder import FolderCatalog
-from bookkeeper.spark.jobs.tables.iceberg_snapshots import RowDelta
-from bookkeeper.spark.jobs.tables.indexes import Indexes
-from bookkeeper.spark.jobs.tables.source import Source
-from bookkeeper.spark.jobs.tables.storage import Storage
-from bookkeeper.spark.jobs.tables.tasks import Staging, Writing
-from bookkeeper.spark.jobs.tables.updates import Updating
+from bookkeeper.tables.formats.delta.log import DeltaLog
+from bookkeeper.tables.formats.delta.table import DeltaFormat
+from bookkeeper.tables.formats.iceberg.folder import FolderCatalog
+from bookkeeper.tables.formats.iceberg.snapshots import RowDelta
+from bookkeeper.tables.formats.iceberg.table import IcebergFormat
+from bookkeeper.tables.indexes import Indexes
+from bookkeeper.tables.source import Source
+from bookkeeper.tables.storage.files import Storage
+from bookkeeper.tables.tasks import Staging, Writing
+from bookkeeper.tables.upsert.updates import Updating
 
 STEPS = [
     (Staging, "__call__"), (Writing, "__call__"), (DeltaFormat, "commit"), (DeltaLog, "write"),

@@ -19,8 +19,8 @@ from deltalake import DeltaTable
 from pyiceberg.exceptions import CommitFailedException
 
 from bookkeeper.spark.errors import JobError
-from bookkeeper.spark.jobs.tables.iceberg_folder import FolderCatalog
-from bookkeeper.spark.jobs.tables.storage import Storage
+from bookkeeper.tables.formats.iceberg.folder import FolderCatalog
+from bookkeeper.tables.storage.files import Storage
 from tests.support.tables import UPDATES, engine, query
 
 from .clock import DAY

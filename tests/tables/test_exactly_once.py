@@ -8,12 +8,14 @@ import pytest
 
 from bookkeeper import RetentionMode, RetentionPolicy
 from bookkeeper.spark.errors import JobError, StreamLossError
-from bookkeeper.spark.jobs.tables import latest, layout, table
-from bookkeeper.spark.jobs.tables.delta import DeltaFormat
-from bookkeeper.spark.jobs.tables.iceberg import IcebergFormat
-from bookkeeper.spark.jobs.tables.ordering import Place
-from bookkeeper.spark.jobs.tables.storage import Storage
-from bookkeeper.spark.jobs.tables.tasks import Writing
+from bookkeeper.tables import table
+from bookkeeper.tables.formats.delta.table import DeltaFormat
+from bookkeeper.tables.formats.iceberg.table import IcebergFormat
+from bookkeeper.tables.ordering import Place
+from bookkeeper.tables.storage import layout
+from bookkeeper.tables.storage.files import Storage
+from bookkeeper.tables.tasks import Writing
+from bookkeeper.tables.upsert import latest
 from tests.support.tables import rows
 from tests.support.waiting import wait_until
 

@@ -7,9 +7,10 @@ from pathlib import Path
 import pytest
 from pyiceberg.table import StaticTable
 
-from bookkeeper.spark.jobs.tables import iceberg_folder, layout
-from bookkeeper.spark.jobs.tables.iceberg import IcebergFormat
-from bookkeeper.spark.jobs.tables.iceberg_folder import FolderCatalog
+from bookkeeper.tables.formats.iceberg import folder as iceberg_folder
+from bookkeeper.tables.formats.iceberg.folder import FolderCatalog
+from bookkeeper.tables.formats.iceberg.table import IcebergFormat
+from bookkeeper.tables.storage import layout
 from tests.support.scale import scaled
 from tests.support.tables import UPDATES
 

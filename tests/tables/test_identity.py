@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 from bookkeeper.spark.errors import JobError, OptionError
-from bookkeeper.spark.jobs.tables import iceberg_catalog, table
-from bookkeeper.spark.jobs.tables.tasks import Writing
+from bookkeeper.tables import table
+from bookkeeper.tables.formats.iceberg import catalog as iceberg_catalog
+from bookkeeper.tables.tasks import Writing
 from tests.support.tables import UPDATES, rows
 
 from .clock import DAY

@@ -7,10 +7,11 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from bookkeeper.spark.jobs.tables import index_format, indexes, layout, source
-from bookkeeper.spark.jobs.tables.index_format import IndexBuilder, IndexReader, KeyRanges, hashes_of, ranges_of
-from bookkeeper.spark.jobs.tables.keys import Keys, raw_identities
-from bookkeeper.spark.jobs.tables.updates import Updating
+from bookkeeper.tables import index_format, indexes, source
+from bookkeeper.tables.index_format import IndexBuilder, IndexReader, KeyRanges, hashes_of, ranges_of
+from bookkeeper.tables.serde.keys import Keys, raw_identities
+from bookkeeper.tables.storage import layout
+from bookkeeper.tables.upsert.updates import Updating
 from tests.support.scale import scaled
 from tests.support.schema_registry import SchemaRegistry
 from tests.support.tables import UPDATES, rows

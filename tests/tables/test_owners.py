@@ -12,7 +12,7 @@ from pyiceberg.transforms import IdentityTransform
 from pyiceberg.types import StringType
 
 from bookkeeper.spark.errors import JobError, OptionError
-from bookkeeper.spark.jobs.tables.iceberg_folder import FolderCatalog
+from bookkeeper.tables.formats.iceberg.folder import FolderCatalog
 from tests.support.s3 import BUCKET, s3_server
 from tests.support.tables import UPDATES, rows
 
@@ -271,7 +271,7 @@ def test_a_rest_catalog_supplies_the_storage_settings(iceberg, sql, tmp_path, mo
     with s3_server(tmp_path) as (endpoint, files), rest_catalog(tmp_path, endpoint) as url:
         settings = {"uri": url, "s3.endpoint": endpoint, "client.region": "us-east-1"}  # it sends the credentials
         catalog = load_catalog("lake", **settings)
-        monkeypatch.setattr("bookkeeper.spark.jobs.tables.iceberg_catalog.load_catalog", {"lake": catalog}.get)
+        monkeypatch.setattr("bookkeeper.tables.formats.iceberg.catalog.load_catalog", {"lake": catalog}.get)
         lake = sql.catalog(
             type="rest", **settings, **{"s3.path-style-access": "true", "io-impl": "org.apache.iceberg.aws.s3.S3FileIO"}
         )

@@ -12,8 +12,8 @@ import bookkeeper.spark
 from bookkeeper.errors import BookieRequestError, ZKError
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.spark.errors import JobError
-from bookkeeper.spark.jobs.tables import job
-from bookkeeper.spark.jobs.tables.tasks import Staging
+from bookkeeper.tables import job
+from bookkeeper.tables.tasks import Staging
 from tests.support.tables import Pipeline
 from tests.support.waiting import wait_until
 
@@ -156,7 +156,7 @@ def test_concurrent_tables_create_a_catalog_and_its_namespace_once(shop, delta, 
 
     for name in "abcdef":
         shop.add(name, ("a", {"n": 1}))
-    monkeypatch.setattr("bookkeeper.spark.jobs.tables.iceberg_catalog.load_catalog", connect)
+    monkeypatch.setattr("bookkeeper.tables.formats.iceberg.catalog.load_catalog", connect)
     with ExitStack() as stack:
         names = delta.uri, rf"{delta.topic}\.(.)", "shop.{topic}"
         assert bookkeeper.spark.to_table(None, *names, pattern=True, format="iceberg", catalog="lake").records == 6

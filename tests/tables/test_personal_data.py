@@ -10,7 +10,8 @@ import pyarrow.parquet as pq
 import pytest
 
 from bookkeeper.spark.errors import JobError, OptionError
-from bookkeeper.spark.jobs.tables import erasure, layout
+from bookkeeper.tables import erasure
+from bookkeeper.tables.storage import layout
 from tests.support.schema_registry import SchemaRegistry
 from tests.support.tables import UPDATES, enable_feed, query, rows
 

@@ -12,8 +12,8 @@ from deltalake import DeltaTable
 
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.spark.errors import OptionError
-from bookkeeper.spark.jobs.tables.delta import DeltaFormat
-from bookkeeper.spark.jobs.tables.storage import Storage
+from bookkeeper.tables.formats.delta.table import DeltaFormat
+from bookkeeper.tables.storage.files import Storage
 from tests.support.tables import FORMATS, rows
 from tests.support.waiting import wait_until
 
@@ -24,7 +24,7 @@ ON_OLD_SPARK = """
 import json, sys
 import bookkeeper.spark
 from bookkeeper.spark.errors import MissingRequirementError
-from bookkeeper.spark.jobs.tables import source
+from bookkeeper.tables import source
 from bookkeeper.spark.launch import spark_session
 
 source.SHARD_BYTES = 1

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from bookkeeper.spark.errors import OptionError
-from bookkeeper.spark.jobs.tables.table import Table
+from bookkeeper.tables.table import Table
 from tests.support.tables import UPDATES, enable_feed, feed, replayed
 
 from .crashes import Crash
@@ -30,7 +30,7 @@ result = list(map(tuple, spark.read.schema(rows.select(columns).schema).parquet(
 """
 KILLED = """
 import os, signal, pytest
-from bookkeeper.spark.jobs.tables import layout
+from bookkeeper.tables import layout
 from tests.tables import crashes
 layout.MAX_SMALL_FILES = 4
 crashes.Crash.__init__ = lambda _: os.kill(os.getpid(), signal.SIGKILL)

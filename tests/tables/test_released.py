@@ -45,7 +45,7 @@ def run_0_5(tmp_path_factory):
 
     def run(pipeline, **options):
         command = pipeline.command(**options)
-        command[2] = f"from bookkeeper.spark.jobs.tables import tasks; tasks.ROW_GROUP_ROWS = 2; {command[2]}"
+        command[2] = f"from bookkeeper.tables import tasks; tasks.ROW_GROUP_ROWS = 2; {command[2]}"
         done = subprocess.run(command, env=env, stderr=subprocess.PIPE, text=True, check=False)
         return done.returncode and done.stderr
 

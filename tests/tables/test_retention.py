@@ -9,7 +9,7 @@ from pyiceberg.table.statistics import StatisticsFile
 from pyiceberg.types import FixedType, TimeType, UUIDType
 
 from bookkeeper.spark.errors import OptionError
-from bookkeeper.spark.jobs.tables.delta_protocol import FOREVER, seconds_of
+from bookkeeper.tables.formats.delta.protocol import FOREVER, seconds_of
 from tests.support.tables import query
 
 from .clock import DAY

@@ -4,9 +4,13 @@ import os
 
 import pytest
 
-from bookkeeper.spark.jobs.tables import binding, cleaning, debezium, delta_history, erasure, key_audit, keys
-from bookkeeper.spark.jobs.tables.delta import DeltaFormat
-from bookkeeper.spark.jobs.tables.iceberg import IcebergFormat
+from bookkeeper.tables import cleaning, erasure
+from bookkeeper.tables.formats import binding
+from bookkeeper.tables.formats.delta import history as delta_history
+from bookkeeper.tables.formats.delta.table import DeltaFormat
+from bookkeeper.tables.formats.iceberg.table import IcebergFormat
+from bookkeeper.tables.serde import debezium, keys
+from bookkeeper.tables.upsert import key_audit
 from tests.support.scale import scaled
 from tests.support.schema_registry import SchemaRegistry
 from tests.support.seeds import commit_seeds

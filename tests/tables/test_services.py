@@ -9,8 +9,8 @@ import pyarrow.parquet as pq
 import pytest
 
 from bookkeeper.spark.errors import OptionError
-from bookkeeper.spark.jobs.tables.s3 import S3Folder
 from bookkeeper.streams.archive.location import Location
+from bookkeeper.tables.storage.s3 import S3Folder
 from tests.support.s3 import ACCESS_KEY, BUCKET, SECRET_KEY, s3_server
 from tests.support.schema_registry import SchemaRegistry
 

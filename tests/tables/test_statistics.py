@@ -14,7 +14,7 @@ from deltalake import DeltaTable, QueryBuilder
 from pyiceberg import expressions
 from pyiceberg.table import StaticTable
 
-from bookkeeper.spark.jobs.tables import tasks
+from bookkeeper.tables import tasks
 from tests.support.scale import scaled
 from tests.support.tables import query, rows
 

@@ -3,7 +3,7 @@
 import pytest
 
 from bookkeeper.spark.errors import OptionError, StreamLossError
-from bookkeeper.spark.jobs.tables.source import Source
+from bookkeeper.tables.source import Source
 from tests.support.tables import query
 from tests.support.waiting import wait_until
 

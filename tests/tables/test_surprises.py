@@ -6,12 +6,12 @@ import pytest
 from deltalake import DeltaTable
 
 from bookkeeper.spark.errors import JobError, OptionError
-from bookkeeper.spark.jobs.tables import pipeline as pipelines
-from bookkeeper.spark.jobs.tables.delta import DeltaFormat
-from bookkeeper.spark.jobs.tables.failures import RegistryRefusalError
-from bookkeeper.spark.jobs.tables.registry import Registry
-from bookkeeper.spark.jobs.tables.storage import Storage
-from bookkeeper.spark.jobs.tables.tasks import Staging, Writing
+from bookkeeper.tables import pipeline as pipelines
+from bookkeeper.tables.failures import RegistryRefusalError
+from bookkeeper.tables.formats.delta.table import DeltaFormat
+from bookkeeper.tables.serde.registry import Registry
+from bookkeeper.tables.storage.files import Storage
+from bookkeeper.tables.tasks import Staging, Writing
 from tests.support.schema_registry import SchemaRegistry
 from tests.support.tables import UPDATES, rows
 

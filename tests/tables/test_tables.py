@@ -20,8 +20,9 @@ from bookkeeper import WritePolicy
 from bookkeeper.errors import BookKeeperError
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.spark.errors import JobError, OptionError
-from bookkeeper.spark.jobs.tables import delta as delta_format
-from bookkeeper.spark.jobs.tables import latest, layout
+from bookkeeper.tables.formats.delta import table as delta_format
+from bookkeeper.tables.storage import layout
+from bookkeeper.tables.upsert import latest
 from tests.support.tables import UPDATES, Pipeline, encoded, query, rows
 
 
@@ -272,7 +273,7 @@ def test_a_single_run_waits_for_acknowledged_records(delta, namespace):
 
 def test_an_iceberg_catalog_takes_the_commits(delta, tmp_path, monkeypatch):
     catalog = load_catalog("lake", uri=f"sqlite:///{tmp_path}/catalog.db", warehouse=f"file://{tmp_path}/lake")
-    monkeypatch.setattr("bookkeeper.spark.jobs.tables.iceberg_catalog.load_catalog", {"lake": catalog}.get)
+    monkeypatch.setattr("bookkeeper.tables.formats.iceberg.catalog.load_catalog", {"lake": catalog}.get)
     delta.format, delta.table = "iceberg", "shop.orders"
     options = {"catalog": "lake", "mode": "latest", "dead_letters": "shop.letters", "history": 0}
     delta.send(("a", {"n": 1}), ("b", b"?"))

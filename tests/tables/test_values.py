@@ -18,10 +18,10 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory, te
 
 from bookkeeper.errors import BookKeeperError
 from bookkeeper.spark.errors import JobError, OptionError
-from bookkeeper.spark.jobs.tables.columns import Columns, column_type
-from bookkeeper.spark.jobs.tables.conversions import Targets
-from bookkeeper.spark.jobs.tables.decoding import Decoding, RecordDecoder
-from bookkeeper.spark.jobs.tables.json_values import JsonReader
+from bookkeeper.tables.columns import Columns, column_type
+from bookkeeper.tables.serde.conversions import Targets
+from bookkeeper.tables.serde.decoding import Decoding, RecordDecoder
+from bookkeeper.tables.serde.json_values import JsonReader
 from tests.support.apicurio import apicurio
 from tests.support.certificates import Pki
 from tests.support.schema_registry import SchemaRegistry

@@ -14,8 +14,8 @@ from ..console.service import ConsoleOptions, serve_console
 from ..errors import ConfigurationError
 from ..metadata.tree import check_path
 from ..runtime import Runtime
-from ..spark.jobs.tables.display import Display
 from ..streams.names.address import parse_namespace
+from ..tables.serde.display import Display
 from ..types import is_loopback
 from . import output
 from .logs import log_warnings

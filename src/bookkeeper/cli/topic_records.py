@@ -16,9 +16,9 @@ from .. import KeyedRecord, Namespace, OptionError
 from ..errors import BookKeeperError, IncorrectParameterError
 from ..namespace.tools.record_lines import topic_json_line
 from ..runtime import Runtime
-from ..spark.jobs.tables.display import Display, Shown
 from ..streams.formats.text import InputError
 from ..streams.reading.starts import FORMS, parse_start
+from ..tables.serde.display import Display, Shown
 from ..topics.consumer import TopicConsumer
 from ..topics.producer import TopicProducer
 from ..topics.topic import Topic

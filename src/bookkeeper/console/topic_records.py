@@ -10,8 +10,8 @@ from typing import Any
 
 from .. import Namespace, TopicRecord
 from ..runtime import Runtime
-from ..spark.jobs.tables.display import Display, Shown, can_decode
 from ..streams.reading.starts import CLOCK_TXIDS
+from ..tables.serde.display import Display, Shown, can_decode
 from ..topics.consumer import TopicConsumer
 from ..topics.topic import Topic
 from ..web.messages import Request

@@ -28,17 +28,17 @@ if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession
     from pyspark.sql.streaming.query import StreamingQuery
 
+    from ..ingest.continuous import ContinuousIngest
+    from ..ingest.job import IngestReport
+    from ..tables.plan import TableReport
     from .backlog import BacklogListener
     from .jobs.export import ExportReport
-    from .jobs.ingest import IngestReport
-    from .jobs.ingest_continuous import ContinuousIngest
     from .jobs.offloading import OffloadReport
     from .jobs.rebuild import RebuildReport
     from .jobs.replica_repair import MendPlan, MendReport
     from .jobs.rereplicate import RereplicatePlan, RereplicateReport
     from .jobs.running import OnProgress
     from .jobs.scrub import ScrubReport
-    from .jobs.tables.plan import TableReport
     from .jobs.usage import UsageReport
     from .options import ReadOptions
 
@@ -265,7 +265,7 @@ def ingest(
     Raises `OptionError` for invalid arguments, and `JobError` for a refused file or a Spark failure.
     """
     require_packages()
-    from .jobs import ingest as job
+    from ..ingest import job as job
 
     writing = _as_text(options)
     plan = job.IngestPlan(
@@ -313,8 +313,8 @@ def start_ingest(
     `is_active`, `wait()` and `stop()`. A refused file ends the ingest, and `wait()` and `stop()` then raise its error.
     """
     require_packages()
-    from .jobs.ingest import IngestPlan
-    from .jobs.ingest_continuous import ContinuousIngest
+    from ..ingest.continuous import ContinuousIngest
+    from ..ingest.job import IngestPlan
 
     record = (typed, schema, key, event_time, dead_letters)
     plan = IngestPlan(
@@ -399,7 +399,7 @@ def to_table(
     a batch that may be wrong.
     """
     require_packages(for_tables=True)
-    from .jobs.tables.plan import TablePlan
+    from ..tables.plan import TablePlan
 
     plan = TablePlan(
         uri, source, str(table), format=format.lower(), mode=mode.lower(), schema=schema, debezium=debezium,
@@ -412,7 +412,7 @@ def to_table(
         omit=_listed(omit), stop_omitting=_listed(stop_omitting), erase_after=erase_after,
         accept=[accept] if isinstance(accept, str) else list(accept),
     )  # fmt: skip
-    from .jobs.tables import job  # the plan has checked that its libraries are installed
+    from ..tables import job  # the plan has checked that its libraries are installed
 
     return job.to_table(spark, plan, on_progress, stop)
 

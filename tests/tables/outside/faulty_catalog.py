@@ -10,7 +10,7 @@ from pyiceberg.catalog.rest import CreateTableRequest
 from pyiceberg.table import CommitTableRequest
 from pyiceberg.table.update import RemoveSnapshotsUpdate
 
-from bookkeeper.spark.jobs.tables.iceberg_history import Expiry
+from bookkeeper.tables.formats.iceberg.history import Expiry
 
 LOST_RESPONSE = 0
 _STATUSES = {

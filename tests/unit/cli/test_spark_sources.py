@@ -7,7 +7,7 @@ from typer.testing import CliRunner
 
 import bookkeeper.sync
 from bookkeeper.cli.app import app
-from bookkeeper.spark.jobs import ingest
+from bookkeeper.ingest import job as ingest
 
 
 @pytest.fixture

@@ -8,11 +8,11 @@ import pytest
 
 pytest.importorskip("pyspark")
 
+from bookkeeper.ingest import checkpoint as checkpoints
+from bookkeeper.ingest.kinds.cumulative import CumulativeExports
+from bookkeeper.ingest.kinds.logs import Logs
+from bookkeeper.ingest.kinds.rule import Rule
 from bookkeeper.spark.errors import JobError
-from bookkeeper.spark.jobs.ingestion import checkpoint as checkpoints
-from bookkeeper.spark.jobs.ingestion.cumulative import CumulativeExports
-from bookkeeper.spark.jobs.ingestion.logs import Logs
-from bookkeeper.spark.jobs.ingestion.rule import Rule
 from tests.support.ingest_folder import Folder, rows, skip_syncs, text
 from tests.support.scale import scaled
 

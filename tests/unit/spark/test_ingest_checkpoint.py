@@ -9,11 +9,11 @@ import pytest
 
 pytest.importorskip("pyspark")
 
+from bookkeeper.ingest import checkpoint as module
+from bookkeeper.ingest.files.listing import Listing
+from bookkeeper.ingest.kinds.rule import FileRecord
+from bookkeeper.ingest.reader_options import ReaderOptions
 from bookkeeper.spark.errors import JobError
-from bookkeeper.spark.jobs.ingestion import checkpoint as module
-from bookkeeper.spark.jobs.ingestion.listing import Listing
-from bookkeeper.spark.jobs.ingestion.reader_options import ReaderOptions
-from bookkeeper.spark.jobs.ingestion.rule import FileRecord
 from bookkeeper.streams.publishing.marker import Marker
 
 

@@ -11,14 +11,14 @@ pytest.importorskip("pyspark")
 
 import pyarrow as pa
 
+from bookkeeper.ingest.files.listing import Listing
+from bookkeeper.ingest.parsing import csv_blocks, scanning, survey
+from bookkeeper.ingest.parsing.casting import convert
+from bookkeeper.ingest.parsing.conversion import converter
+from bookkeeper.ingest.parsing.inference import ValueSummary
+from bookkeeper.ingest.parsing.matching import FileColumns, Matcher, positional_names
+from bookkeeper.ingest.reader_options import ReaderOptions
 from bookkeeper.spark.errors import JobError
-from bookkeeper.spark.jobs.ingestion import csv_blocks, scanning, survey
-from bookkeeper.spark.jobs.ingestion.casting import convert
-from bookkeeper.spark.jobs.ingestion.conversion import converter
-from bookkeeper.spark.jobs.ingestion.inference import ValueSummary
-from bookkeeper.spark.jobs.ingestion.listing import Listing
-from bookkeeper.spark.jobs.ingestion.matching import FileColumns, Matcher, positional_names
-from bookkeeper.spark.jobs.ingestion.reader_options import ReaderOptions
 from bookkeeper.streams.rows.types import DataType
 from bookkeeper.streams.rows.vectors import exact_cast
 from tests.support.scale import scaled

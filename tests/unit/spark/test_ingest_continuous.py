@@ -10,10 +10,10 @@ pytest.importorskip("pyspark")
 from py4j.protocol import Py4JError
 
 from bookkeeper.errors import MetadataTimeoutError, ServiceUnavailable, SessionLost, StoreTimeout, ZKError
+from bookkeeper.ingest import continuous as ingest_continuous
+from bookkeeper.ingest.continuous import MAX_FAILURES, ContinuousIngest
+from bookkeeper.ingest.job import IngestPlan, IngestReport
 from bookkeeper.spark.errors import JobError
-from bookkeeper.spark.jobs import ingest_continuous
-from bookkeeper.spark.jobs.ingest import IngestPlan, IngestReport
-from bookkeeper.spark.jobs.ingest_continuous import MAX_FAILURES, ContinuousIngest
 
 
 def in_the_driver(error):

@@ -9,11 +9,11 @@ pytest.importorskip("pyspark")
 
 import pyarrow as pa
 
+from bookkeeper.ingest import direct
+from bookkeeper.ingest.files.listing import Listing
+from bookkeeper.ingest.reader_options import ReaderOptions
+from bookkeeper.ingest.records import MISSING_TIME, TIME_RANGE, TOO_LARGE, RecordShape
 from bookkeeper.spark.errors import JobError
-from bookkeeper.spark.jobs.ingestion import direct
-from bookkeeper.spark.jobs.ingestion.listing import Listing
-from bookkeeper.spark.jobs.ingestion.reader_options import ReaderOptions
-from bookkeeper.spark.jobs.ingestion.records import MISSING_TIME, TIME_RANGE, TOO_LARGE, RecordShape
 from bookkeeper.spark.writing.record_fields import rows_of
 from bookkeeper.spark.zones import INSTANT
 from tests.support.scanner import Scanner

@@ -19,13 +19,13 @@ pytest.importorskip("pyspark")
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from bookkeeper.ingest.files.listing import Listing
+from bookkeeper.ingest.parsing import csv_dialect, json_rows, scanning, survey
+from bookkeeper.ingest.parsing.conversion import converter
+from bookkeeper.ingest.parsing.csv_rows import CsvLayout
+from bookkeeper.ingest.parsing.scanning import FILE, LINE, PROBLEM, TEXT
+from bookkeeper.ingest.reader_options import ReaderOptions
 from bookkeeper.spark.errors import JobError, OptionError
-from bookkeeper.spark.jobs.ingestion import csv_dialect, json_rows, scanning, survey
-from bookkeeper.spark.jobs.ingestion.conversion import converter
-from bookkeeper.spark.jobs.ingestion.csv_rows import CsvLayout
-from bookkeeper.spark.jobs.ingestion.listing import Listing
-from bookkeeper.spark.jobs.ingestion.reader_options import ReaderOptions
-from bookkeeper.spark.jobs.ingestion.scanning import FILE, LINE, PROBLEM, TEXT
 from tests.support.scanner import Scanner
 
 CLEAN = "id,name,price\n1,crème,12.50\n2,tea,3\n"

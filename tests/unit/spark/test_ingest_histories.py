@@ -17,8 +17,8 @@ import pytest
 
 pytest.importorskip("pyspark")
 
+from bookkeeper.ingest.kinds import unstated
 from bookkeeper.spark.errors import JobError, OptionError
-from bookkeeper.spark.jobs.ingestion import unstated
 from tests.support import file_writers
 from tests.support.ingest_folder import Folder, rows, skip_syncs, text
 from tests.support.scale import scaled

@@ -7,14 +7,14 @@ import pytest
 
 pytest.importorskip("pyspark")
 
+from bookkeeper.ingest import checkpoint as checkpoints
+from bookkeeper.ingest.files.listing import Listing
+from bookkeeper.ingest.kinds.rule import upgraded
+from bookkeeper.ingest.kinds.unstated import UnstatedFiles
+from bookkeeper.ingest.parsing import scanning, survey
+from bookkeeper.ingest.parsing.scanning import LINE, PROBLEM, TEXT, Scanner
+from bookkeeper.ingest.reader_options import ReaderOptions
 from bookkeeper.spark.errors import JobError
-from bookkeeper.spark.jobs.ingestion import checkpoint as checkpoints
-from bookkeeper.spark.jobs.ingestion import scanning, survey
-from bookkeeper.spark.jobs.ingestion.listing import Listing
-from bookkeeper.spark.jobs.ingestion.reader_options import ReaderOptions
-from bookkeeper.spark.jobs.ingestion.rule import upgraded
-from bookkeeper.spark.jobs.ingestion.scanning import LINE, PROBLEM, TEXT, Scanner
-from bookkeeper.spark.jobs.ingestion.unstated import UnstatedFiles
 from bookkeeper.streams.publishing.marker import Marker
 from tests.support.file_events import BY_CONTENT, Source
 from tests.support.scale import scaled

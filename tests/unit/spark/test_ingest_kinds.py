@@ -18,10 +18,11 @@ pytest.importorskip("pyspark")
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from bookkeeper.ingest import frames
+from bookkeeper.ingest.kinds.deliveries import Deliveries
+from bookkeeper.ingest.parsing import scanning, survey
+from bookkeeper.ingest.parsing.scanning import Scanner
 from bookkeeper.spark.errors import JobError, OptionError
-from bookkeeper.spark.jobs.ingestion import frames, scanning, survey
-from bookkeeper.spark.jobs.ingestion.deliveries import Deliveries
-from bookkeeper.spark.jobs.ingestion.scanning import Scanner
 from tests.support.ingest_folder import Folder, has_birth_times, rows, skip_syncs, text
 from tests.support.log_writers import tick
 from tests.support.scale import scaled

@@ -14,9 +14,9 @@ SCAN = """
 import resource, sys
 resource.setrlimit(resource.RLIMIT_DATA, (1 << 30, 1 << 30))
 from bookkeeper.spark.errors import JobError
-from bookkeeper.spark.jobs.ingestion.listing import Listing
-from bookkeeper.spark.jobs.ingestion.reader_options import ReaderOptions
-from bookkeeper.spark.jobs.ingestion.scanning import PROBLEM
+from bookkeeper.ingest.files.listing import Listing
+from bookkeeper.ingest.reader_options import ReaderOptions
+from bookkeeper.ingest.parsing.scanning import PROBLEM
 from tests.support.scanner import Scanner
 options = ReaderOptions(sys.argv[2], {"header": "true"})
 scanner, files = Scanner(options, parse_json=True), Listing(sys.argv[1], options, "/state").files

@@ -11,9 +11,9 @@ import pytest
 
 pytest.importorskip("pyspark")
 
+from bookkeeper.ingest.files.birth import with_birth
+from bookkeeper.ingest.kinds import logs
 from bookkeeper.spark.errors import JobError
-from bookkeeper.spark.jobs.ingestion import logs
-from bookkeeper.spark.jobs.ingestion.birth import with_birth
 from tests.support import log_writers
 from tests.support.ingest_folder import Folder, has_birth_times, skip_syncs
 from tests.support.scale import scaled

@@ -10,9 +10,10 @@ import pytest
 
 pytest.importorskip("pyspark")
 
+from bookkeeper.ingest.files import writers
+from bookkeeper.ingest.files.listing import Listing
+from bookkeeper.ingest.parsing import scanning
 from bookkeeper.spark.errors import JobError
-from bookkeeper.spark.jobs.ingestion import scanning, writers
-from bookkeeper.spark.jobs.ingestion.listing import Listing
 from tests.support.ingest_folder import Folder, rows, text
 
 
@@ -196,7 +197,7 @@ def test_a_run_waits_before_it_cleans_files_whose_writers_are_unknown(folder, mo
         clock.time = lambda: time.time() + seconds
 
     clock = SimpleNamespace(time=time.time, monotonic=time.monotonic, sleep=sleep)
-    monkeypatch.setattr("bookkeeper.spark.jobs.ingest.time", clock)
+    monkeypatch.setattr("bookkeeper.ingest.job.time", clock)
     monkeypatch.setattr(writers, "LOCAL_FILE_SYSTEMS", ())
     folder.run({"busy": text(0, 1), "done": text(2, 3)}, cleanSource="delete")
     assert folder.names == ["busy"]

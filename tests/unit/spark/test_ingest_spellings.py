@@ -10,10 +10,11 @@ pytest.importorskip("pyspark")
 
 import pyarrow as pa
 
+from bookkeeper.ingest import frames
+from bookkeeper.ingest.files.listing import Listing
+from bookkeeper.ingest.parsing import scanning, survey
+from bookkeeper.ingest.reader_options import ReaderOptions
 from bookkeeper.spark.errors import JobError, OptionError
-from bookkeeper.spark.jobs.ingestion import frames, scanning, survey
-from bookkeeper.spark.jobs.ingestion.listing import Listing
-from bookkeeper.spark.jobs.ingestion.reader_options import ReaderOptions
 from tests.support.scanner import Scanner
 
 from .test_ingest_files import read as read

@@ -7,8 +7,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from bookkeeper.spark.jobs.ingestion.conversion import converter
-from bookkeeper.spark.jobs.ingestion.parquet_rows import in_spark_type, parquet_batches, parquet_columns
+from bookkeeper.ingest.parsing.conversion import converter
+from bookkeeper.ingest.parsing.parquet_rows import in_spark_type, parquet_batches, parquet_columns
 
 NANOS = pa.timestamp("ns")
 

@@ -4,8 +4,8 @@ from functools import partial
 
 import pytest
 
+from bookkeeper.ingest.reader_options import LISTING, PARSING
 from bookkeeper.spark.errors import OptionError
-from bookkeeper.spark.jobs.ingestion.reader_options import LISTING, PARSING
 from bookkeeper.spark.metadata_tables.schemas import TABLES, TableOptions
 from bookkeeper.spark.option_table import (
     DURATION,

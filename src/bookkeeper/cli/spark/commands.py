@@ -48,8 +48,8 @@ from .to_table import to_table
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
+    from ...ingest.job import IngestPlan, IngestPreview, IngestReport
     from ...spark.jobs.export import ExportReport
-    from ...spark.jobs.ingest import IngestPlan, IngestPreview, IngestReport
     from ...spark.jobs.usage import UsageReport
 
 app = Commands("Run Apache Spark jobs: ingest, export, offload, verify and repair data.")
@@ -220,7 +220,7 @@ def ingest(
         fail("--strict cannot be combined with --follow or --dry-run", EXIT_USAGE)
     with cli_errors():
         require_packages()
-        from ...spark.jobs import ingest as work
+        from ...ingest import job as work
 
         reading, writing = dict(pairs("--option", option)), with_settings(store, "--write-option", write_option)
         namespace = namespace_uri(store, namespace, writing)
@@ -240,7 +240,7 @@ def ingest(
 
 def _follow(spark: SparkSession, plan: IngestPlan, interval: float) -> IngestReport:
     """Ingest new files and lines continuously until a signal or an error, printing the row count as it grows."""
-    from ...spark.jobs.ingest_continuous import ContinuousIngest
+    from ...ingest.continuous import ContinuousIngest
 
     batches = 0
     with until_signal() as stopping:

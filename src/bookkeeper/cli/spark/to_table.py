@@ -18,7 +18,7 @@ from ..settings import SparkClusterOptions
 from .common import OptionOption, SparkOptions, namespace_uri, until_signal, with_settings
 
 if TYPE_CHECKING:
-    from ...spark.jobs.tables.plan import TableReport
+    from ...tables.plan import TableReport
 
 
 def _time_or_never(text: str) -> float:
@@ -140,12 +140,12 @@ def to_table(
     """
     with cli_errors():
         require_packages(for_tables=True)
-        from ...spark.jobs.tables.plan import TablePlan
+        from ...tables.plan import TablePlan
 
         reading = with_settings(store, "--option", option)
         uri = namespace_uri(store, namespace, reading)
         plan = TablePlan(uri, source, table, registry=schemas.settings(), options=reading, **target.arguments())
-        from ...spark.jobs.tables import job  # the plan has checked that its libraries are installed
+        from ...tables import job  # the plan has checked that its libraries are installed
 
         job.check_source(plan)
         with (

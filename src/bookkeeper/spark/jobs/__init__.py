@@ -1,1 +1,1 @@
-"""Spark jobs that export, verify, repair and ingest data. `bookkeeper.spark` has their public functions."""
+"""Spark jobs that export, offload, verify and repair data. `bookkeeper.spark` has their public functions."""

@@ -1,0 +1,1 @@
+"""The table formats behind one interface (`api`), and what they share."""

@@ -1,0 +1,1 @@
+"""The mode `latest`, in which a table has one row per key."""
