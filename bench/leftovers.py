@@ -13,7 +13,7 @@ from pathlib import Path
 import bookkeeper
 from bookkeeper.bookie.storage.gc.collector import GarbageCollector
 from bookkeeper.metadata import open_driver
-from bookkeeper.metadata.format_level import create_cluster
+from bookkeeper.metadata.cluster_state.format_level import create_cluster
 from bookkeeper.metadata.tree import Create
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.topics.catalog import Topics

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import bookkeeper
 from bookkeeper.administration import Admin, connect_admin
-from bookkeeper.metadata.walking import gather_bounded
 from bookkeeper.restoring.roll_forward import STREAMS_AT_ONCE
+from bookkeeper.runtime.concurrency import gather_bounded
 from bookkeeper.testing import EmbeddedCluster
 from tests.support.long_streams import add_segments
 from tests.support.lost_store import restart

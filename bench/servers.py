@@ -22,9 +22,9 @@ from typing import NamedTuple, Self
 from bookkeeper.bookie.storage.engines import DB, java_class
 from bookkeeper.metadata import open_driver
 from bookkeeper.metadata.api import MetadataDriver
-from bookkeeper.metadata.etcd.local_server import LocalEtcd
-from bookkeeper.metadata.format_level import create_cluster
-from bookkeeper.metadata.zookeeper.local_server import LocalZooKeeper
+from bookkeeper.metadata.cluster_state.format_level import create_cluster
+from bookkeeper.metadata.stores.etcd.local_server import LocalEtcd
+from bookkeeper.metadata.stores.zookeeper.local_server import LocalZooKeeper
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.types import BookieId

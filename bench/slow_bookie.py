@@ -12,7 +12,7 @@ from functools import partial
 from socketserver import BaseRequestHandler, ThreadingTCPServer
 
 import bookkeeper
-from bookkeeper.metadata.walking import gather_bounded
+from bookkeeper.runtime.concurrency import gather_bounded
 
 from .clients import run_ours
 from .compare.clusters import new_cluster

@@ -79,7 +79,7 @@ SIDE_EFFECTS_ALLOWED = (
     "sync/",
     "testing/",
     "security/",
-    "metadata/etcd/local_server",
+    "metadata/stores/etcd/local_server",
     "administration/backup/files.py",
 )
 """The runtime, the commands, and drivers that own a thread."""

@@ -11,7 +11,7 @@ from typing import Any
 
 import bookkeeper
 from bookkeeper.config import ServerConfiguration
-from bookkeeper.metadata.walking import gather_bounded
+from bookkeeper.runtime.concurrency import gather_bounded
 from tests.support.waiting import wait_until
 
 from .. import meter

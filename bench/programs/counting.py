@@ -7,7 +7,7 @@ import signal
 from collections import Counter
 from typing import Any
 
-from bookkeeper.metadata.zookeeper.session.client import ZooKeeper
+from bookkeeper.metadata.stores.zookeeper.session.client import ZooKeeper
 
 OPERATIONS = ("get", "get_batched", "exists", "children", "create", "create_sequential", "set", "delete", "transact")
 GROUPED = ("get_page", "change_together", "create_sequence")

@@ -102,7 +102,7 @@ if TYPE_CHECKING:
     from .client.reader import LedgerReader as LedgerReader
     from .client.writer import LedgerAdvWriter as LedgerAdvWriter, LedgerWriter as LedgerWriter
     from .config import ClientConfiguration as ClientConfiguration, ServerConfiguration as ServerConfiguration
-    from .metadata.formats.backup import BackupError as BackupError
+    from .metadata.cluster_state.backup_file import BackupError as BackupError
     from .metadata.ledger_metadata import LedgerMetadata as LedgerMetadata
     from .spark.errors import ExportError as ExportError, JobError as JobError, OptionError as OptionError
     from .spark.errors import StreamLossError as StreamLossError
@@ -208,7 +208,7 @@ _LAZY = {
     "client.reader": "LedgerReader",
     "client.writer": "LedgerAdvWriter LedgerWriter",
     "config": "ClientConfiguration ServerConfiguration",
-    "metadata.formats.backup": "BackupError",
+    "metadata.cluster_state.backup_file": "BackupError",
     "metadata.ledger_metadata": "LedgerMetadata",
     "spark.errors": "ExportError JobError OptionError StreamLossError",
     "streams.archive": "ArchiveError",

@@ -4,7 +4,7 @@ import asyncio
 import re
 
 from bookkeeper.broker.errors import Code
-from bookkeeper.metadata.format_level import mark_new_cluster
+from bookkeeper.metadata.cluster_state.format_level import mark_new_cluster
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord, encode_batch, produce_request
 from bookkeeper.simulation.workloads.broker.transactional import TransactionalProducer
 from bookkeeper.topics.upgrade import upgrade_namespace

@@ -20,8 +20,8 @@ from bookkeeper.cli.app import app
 from bookkeeper.client.client import connect
 from bookkeeper.metadata import open_driver
 from bookkeeper.metadata.api import BookieServiceInfo, Endpoint, Mode
-from bookkeeper.metadata.memory import MemoryStore, _MemoryTransaction
-from bookkeeper.metadata.records.store import PERMANENT, Table
+from bookkeeper.metadata.stores.memory import MemoryStore, _MemoryTransaction
+from bookkeeper.metadata.stores.records.store import PERMANENT, Table
 from bookkeeper.protocol.messages import GetBookieInfoResponse
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.simulation.workloads.broker.client import KafkaClient

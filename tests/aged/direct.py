@@ -11,8 +11,8 @@ from bookkeeper.broker.partitions.producers import ProducerTable
 from bookkeeper.metadata.api import ANY
 from bookkeeper.metadata.formats.ledger import serialize
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
-from bookkeeper.metadata.records.ledgers import ID_COUNTER, ledger_key, next_id_of
-from bookkeeper.metadata.records.store import Table
+from bookkeeper.metadata.stores.records.ledgers import ID_COUNTER, ledger_key, next_id_of
+from bookkeeper.metadata.stores.records.store import Table
 from bookkeeper.metadata.tree import Write
 from bookkeeper.protocol.digest import digest_for
 from bookkeeper.streams.compaction.writing import SurvivorWriter

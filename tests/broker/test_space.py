@@ -12,7 +12,7 @@ import bookkeeper.sync
 from bookkeeper import EARLIEST
 from bookkeeper.doctor.namespaces import holders, space
 from bookkeeper.doctor.snapshot import Snapshot
-from bookkeeper.metadata.bookie_records import DiskReport
+from bookkeeper.metadata.cluster_state.bookie_records import DiskReport
 from bookkeeper.testing import EmbeddedCluster
 from bookkeeper.topics.usage import Usage
 from tests.support.small_disks import NOTICING, full_disks

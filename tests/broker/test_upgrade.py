@@ -9,7 +9,7 @@ import pytest
 
 import bookkeeper
 from bookkeeper.broker.errors import Code
-from bookkeeper.metadata.format_level import raise_format_level
+from bookkeeper.metadata.cluster_state.format_level import raise_format_level
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.simulation.workloads.broker.client import KafkaClient, KafkaRecord, encode_batch

@@ -8,7 +8,7 @@ import shutil
 from kazoo.client import KazooClient
 from kazoo.exceptions import NotEmptyError
 
-from bookkeeper.metadata.zookeeper.local_server import find_jars, find_java
+from bookkeeper.metadata.stores.zookeeper.local_server import find_jars, find_java
 from bookkeeper.runtime.ports import free_port
 
 from .process import PATIENCE, Process, until

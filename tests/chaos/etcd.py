@@ -5,7 +5,7 @@ import contextlib
 import json
 import subprocess
 
-from bookkeeper.metadata.etcd.local_server import LocalEtcd
+from bookkeeper.metadata.stores.etcd.local_server import LocalEtcd
 
 from .ensemble import Ensemble
 from .process import Process, until

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import bookkeeper
 from bookkeeper.bookie.storage.engines import ENGINES
-from bookkeeper.metadata.zookeeper.local_server import LocalZooKeeper
+from bookkeeper.metadata.stores.zookeeper.local_server import LocalZooKeeper
 from bookkeeper.runtime.ports import free_port
 from tests.support.scrub import bad_copies
 

@@ -6,8 +6,8 @@ from contextlib import aclosing
 import pytest
 
 from bookkeeper.metadata.api import BookieServiceInfo, Endpoint, Mode
-from bookkeeper.metadata.identity import ClusterMismatch
-from bookkeeper.metadata.restores import RestoreRecords
+from bookkeeper.metadata.cluster_state.restores import RestoreRecords
+from bookkeeper.metadata.stores.identity import ClusterMismatch
 from tests.support.metadata_stores import ledger
 from tests.support.waiting import until
 

@@ -29,8 +29,8 @@ from bookkeeper.errors import (
     StreamStateError,
 )
 from bookkeeper.metadata.api import ANY, MetadataDriver
+from bookkeeper.metadata.stores.zookeeper import ZooKeeperDriver
 from bookkeeper.metadata.tree import Create, Delete, Node, RecordTree
-from bookkeeper.metadata.zookeeper import ZooKeeperDriver
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.streams.names import namespaces
 from bookkeeper.streams.names.allocation import LedgerAllocator, Phase

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from unittest.mock import patch
 
 from bookkeeper.bookie.bookie import Bookie
-from bookkeeper.metadata.memory import MemoryStore
-from bookkeeper.metadata.records.store import PERMANENT, Table
+from bookkeeper.metadata.stores.memory import MemoryStore
+from bookkeeper.metadata.stores.records.store import PERMANENT, Table
 from bookkeeper.runtime.disk.files import RealFile, RealFiles
 from bookkeeper.runtime.real import RealRuntime
 from tests.support.bookie import METADATA_URI, bookie_config, entry

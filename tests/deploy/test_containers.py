@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from bookkeeper.metadata.zookeeper.local_server import find_jars
+from bookkeeper.metadata.stores.zookeeper.local_server import find_jars
 from tests.support.programs import require
 
 from .cache import execute

@@ -11,7 +11,7 @@ from bookkeeper.administration.backup.keeper import BackupKeeper
 from bookkeeper.cli.session import driver_of
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.metadata.api import BookieServiceInfo, Mode
-from bookkeeper.metadata.backup_status import read_backup_summary
+from bookkeeper.metadata.cluster_state.backup_status import read_backup_summary
 from bookkeeper.runtime.real import RealRuntime
 from tests.support.bookie import running_bookie
 from tests.support.waiting import until

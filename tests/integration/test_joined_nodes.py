@@ -12,8 +12,8 @@ import pytest
 
 import bookkeeper
 from bookkeeper.errors import ServiceUnavailable
-from bookkeeper.metadata.etcd import messages
-from bookkeeper.metadata.etcd.connection import QuotaExceeded
+from bookkeeper.metadata.stores.etcd import messages
+from bookkeeper.metadata.stores.etcd.connection import QuotaExceeded
 from bookkeeper.node.etcd.registry import Registry
 from bookkeeper.node.join_file import JoinFile
 from bookkeeper.runtime.real import RealRuntime

@@ -20,10 +20,10 @@ from bookkeeper.bookie.storage.gc import ledgers as collection
 from bookkeeper.cli.app import app
 from bookkeeper.cli.session import driver_of
 from bookkeeper.errors import BookKeeperError, InvalidCookieError, LedgerFencedError
-from bookkeeper.metadata.formats.backup import BackupError
+from bookkeeper.metadata.cluster_state.backup_file import BackupError
 from bookkeeper.metadata.formats.cookie import encode_cookie, encode_directories, parse_cookie
-from bookkeeper.metadata.identity import ClusterMismatch
-from bookkeeper.metadata.memory import StoreFaults
+from bookkeeper.metadata.stores.identity import ClusterMismatch
+from bookkeeper.metadata.stores.memory import StoreFaults
 from bookkeeper.metadata.tree import Create, Delete
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.streams.formats.binding import Binding, decode_binding, encode_binding

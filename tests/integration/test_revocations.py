@@ -16,9 +16,9 @@ from confluent_kafka.admin import (
 )
 
 import bookkeeper
-from bookkeeper.metadata.access_copies import AccessCopyRecords
-from bookkeeper.metadata.records.store import RoleRefused
-from bookkeeper.metadata.roll_forward import ACCESS, RollForwardRecords
+from bookkeeper.metadata.cluster_state.access_copies import AccessCopyRecords
+from bookkeeper.metadata.cluster_state.roll_forward import ACCESS, RollForwardRecords
+from bookkeeper.metadata.stores.records.store import RoleRefused
 from bookkeeper.streams.formats.label import Action, Decision
 from bookkeeper.streams.segments.receipts import RECEIPT_KEY
 from tests.chaos.process import until

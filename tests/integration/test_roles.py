@@ -11,8 +11,8 @@ import pytest
 
 import bookkeeper
 from bookkeeper import BookKeeperError
-from bookkeeper.metadata.etcd import messages
-from bookkeeper.metadata.records.store import RoleRefused
+from bookkeeper.metadata.stores.etcd import messages
+from bookkeeper.metadata.stores.records.store import RoleRefused
 from bookkeeper.node.join_file import JoinFile
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.web.routes import METHODS, PROBES

@@ -132,7 +132,7 @@ def test_install_from_a_git_url(tmp_path, environ, build):
     environment = Environment(tmp_path)
     url = f"git+file://localhost{quote(str(ROOT))}"
     environment.install(f"bookkeeper-ledger[broker,zookeeper] @ {url}", "confluent-kafka", **environ)
-    run(environment.python, "-c", "import bookkeeper.metadata.zookeeper", cwd=tmp_path)
+    run(environment.python, "-c", "import bookkeeper.metadata.stores.zookeeper", cwd=tmp_path)
     environment.check_commands(build)
     environment.check_quick_start()
 

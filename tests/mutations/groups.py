@@ -1,7 +1,7 @@
 """Mutations of grouped ledger operations, and of recovery's batch reads."""
 
 from bookkeeper.errors import MetadataError
-from bookkeeper.metadata.records.groups import ChangeGroups
+from bookkeeper.metadata.stores.records.groups import ChangeGroups
 from tests.support.planted_client import plant
 
 from .registry import Stage, mutation

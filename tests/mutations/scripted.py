@@ -10,8 +10,8 @@ from bookkeeper.bookie.storage.index.locations import LocationIndex
 from bookkeeper.client.reader import LedgerReader
 from bookkeeper.client.wire.dialer import Dialer
 from bookkeeper.errors import LedgerExists
-from bookkeeper.metadata.records.store_client import StoreClient
-from bookkeeper.metadata.records.underreplication import Lock
+from bookkeeper.metadata.stores.records.store_client import StoreClient
+from bookkeeper.metadata.stores.records.underreplication import Lock
 from bookkeeper.protocol.messages import ReadRequest
 from bookkeeper.quorum.window import PendingWindow
 from bookkeeper.simulation.checkers.history import Violation

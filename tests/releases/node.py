@@ -20,8 +20,8 @@ import bookkeeper
 import bookkeeper.spark
 from bookkeeper.client.placement.mapping import read_assignments
 from bookkeeper.metadata import open_driver
-from bookkeeper.metadata.backup_status import read_statuses
-from bookkeeper.metadata.bookie_records import BookieRecords
+from bookkeeper.metadata.cluster_state.backup_status import read_statuses
+from bookkeeper.metadata.cluster_state.bookie_records import BookieRecords
 from bookkeeper.runtime.ports import PORTS_VARIABLE, free_port
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord, encode_batch

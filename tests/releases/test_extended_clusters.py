@@ -15,7 +15,7 @@ from bookkeeper.bookie.storage.entry_log.removed import RemovedLogs
 from bookkeeper.bookie.storage.entry_log.writer import last_log_id
 from bookkeeper.errors import LedgerRecoveryError
 from bookkeeper.metadata import open_driver
-from bookkeeper.metadata.lost_entries import lost_entries
+from bookkeeper.metadata.cluster_state.lost_entries import lost_entries
 from bookkeeper.protocol.digest import master_key
 from bookkeeper.protocol.messages import Status
 from bookkeeper.runtime.ports import free_port

@@ -11,7 +11,7 @@ import pytest
 import bookkeeper.sync
 from bookkeeper import Codec, KeyedRecord, MergingPolicy, StreamPolicy, WritePolicy
 from bookkeeper.administration.backup.files import read_lines
-from bookkeeper.metadata.formats.backup import Ledger, TreeNode
+from bookkeeper.metadata.cluster_state.backup_file import Ledger, TreeNode
 from bookkeeper.testing import EmbeddedCluster
 
 RELEASE = "1bcee8a2"

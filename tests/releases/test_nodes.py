@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from bookkeeper.client.placement.mapping import read_assignments
-from bookkeeper.metadata.backup_status import read_statuses
-from bookkeeper.metadata.bookie_records import BookieRecords, MachineRecord
+from bookkeeper.metadata.cluster_state.backup_status import read_statuses
+from bookkeeper.metadata.cluster_state.bookie_records import BookieRecords, MachineRecord
 from bookkeeper.runtime.ports import free_port
 from tests.long.kafka_load import READER, WRITER, read_all, send
 from tests.long.process import ROOT, run

@@ -11,7 +11,7 @@ import bookkeeper.sync
 from bookkeeper.client.placement.mapping import read_assignments
 from bookkeeper.errors import NoSuchLedgerError
 from bookkeeper.metadata import open_driver
-from bookkeeper.metadata.rebalance_status import read_status
+from bookkeeper.metadata.cluster_state.rebalance_status import read_status
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.topics.catalog import Topics
 from bookkeeper.topics.groups import read_groups

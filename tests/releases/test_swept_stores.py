@@ -9,8 +9,8 @@ import pytest
 
 import bookkeeper
 from bookkeeper.metadata import open_driver
-from bookkeeper.metadata.bookie_records import cluster_directory
-from bookkeeper.metadata.format_level import raise_format_level
+from bookkeeper.metadata.cluster_state.bookie_records import cluster_directory
+from bookkeeper.metadata.cluster_state.format_level import raise_format_level
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.streams.features import Feature
 from bookkeeper.streams.publishing.marker import Marker, encode_marker

@@ -18,8 +18,8 @@ from bookkeeper.errors import (
     StalePlanError,
     UnsafeOperationError,
 )
-from bookkeeper.metadata.lost_entries import lost_entries
-from bookkeeper.metadata.rebalance_status import read_status
+from bookkeeper.metadata.cluster_state.lost_entries import lost_entries
+from bookkeeper.metadata.cluster_state.rebalance_status import read_status
 
 from .healing import bad_copies, closed_ledgers, healers, names_in
 from .scenario import play

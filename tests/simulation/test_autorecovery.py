@@ -15,7 +15,7 @@ from bookkeeper.autorecovery.gaps import GapFinder
 from bookkeeper.client.reads.replicas import Replicas
 from bookkeeper.errors import LedgerFencedError
 from bookkeeper.metadata.api import UnderreplicationStore
-from bookkeeper.metadata.restores import Hold, RestoreRecords
+from bookkeeper.metadata.cluster_state.restores import Hold, RestoreRecords
 from bookkeeper.protocol.availability import decode_availability, encode_availability
 from bookkeeper.simulation.checkers.history import Violation
 from bookkeeper.types import LedgerState

@@ -9,7 +9,7 @@ from bookkeeper.client.placement import bookie_watcher
 from bookkeeper.client.placement.resolver import DNSToSwitchMapping
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.doctor.inspection import inspect_cluster
-from bookkeeper.metadata.records.store import PERMANENT, Table
+from bookkeeper.metadata.stores.records.store import PERMANENT, Table
 from bookkeeper.types import BookieId
 
 from .healing import QUICK, closed_ledgers, healers, names_in

@@ -24,7 +24,7 @@ from bookkeeper.errors import (
     NotEnoughBookiesError,
 )
 from bookkeeper.metadata.api import Mode
-from bookkeeper.metadata.records.store import Table
+from bookkeeper.metadata.stores.records.store import Table
 from bookkeeper.simulation.workloads.simulation import Died
 from bookkeeper.simulation.world.network import SimulatedTransport
 from bookkeeper.types import LedgerState

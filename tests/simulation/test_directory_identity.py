@@ -9,7 +9,7 @@ from bookkeeper.bookie import bookie as bookie_module
 from bookkeeper.bookie.host import generations
 from bookkeeper.bookie.host.exit_code import ExitCode
 from bookkeeper.errors import InvalidCookieError
-from bookkeeper.metadata.records.store import Table
+from bookkeeper.metadata.stores.records.store import Table
 from bookkeeper.simulation.checkers.history import Violation
 
 from .scenario import play, refused

@@ -8,7 +8,7 @@ import pytest
 from bookkeeper.bookie import bookie as bookie_module
 from bookkeeper.client.wire.identity import Target
 from bookkeeper.errors import BookKeeperError
-from bookkeeper.metadata.records.store import Table
+from bookkeeper.metadata.stores.records.store import Table
 from bookkeeper.simulation.checkers.history import Violation
 
 from .scenario import play, refused

@@ -6,9 +6,9 @@ from contextlib import suppress
 import pytest
 
 from bookkeeper.errors import NoSuchRecord, RecordChanged, RecordExists, RecordNotEmpty, ServiceUnavailable
-from bookkeeper.metadata.etcd.store import EtcdStore
-from bookkeeper.metadata.identity import ClusterMismatch
-from bookkeeper.metadata.records.store import Table
+from bookkeeper.metadata.stores.etcd.store import EtcdStore
+from bookkeeper.metadata.stores.identity import ClusterMismatch
+from bookkeeper.metadata.stores.records.store import Table
 from bookkeeper.metadata.tree import Check, Create, Delete, Write
 from bookkeeper.simulation.world.etcd import STALE_READ
 from tests.simulation.on_etcd import MEMBERS, play

@@ -12,7 +12,7 @@ from bookkeeper.doctor.checks import run_checks
 from bookkeeper.doctor.findings import Severity
 from bookkeeper.doctor.inspection import inspect_cluster
 from bookkeeper.errors import AddEntryQuorumTimeoutError, BookKeeperError, NotEnoughBookiesError, SecurityError
-from bookkeeper.metadata.records.store import Table
+from bookkeeper.metadata.stores.records.store import Table
 from bookkeeper.simulation.checkers.history import Violation
 
 from .healing import close

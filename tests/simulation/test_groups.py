@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from bookkeeper.metadata.records.groups import ChangeGroups
-from bookkeeper.metadata.records.ledgers import LedgerIds
+from bookkeeper.metadata.stores.records.groups import ChangeGroups
+from bookkeeper.metadata.stores.records.ledgers import LedgerIds
 from bookkeeper.metadata.tree import ReadBatch
 from bookkeeper.quorum.recovery import LedgerRecovery
 from bookkeeper.simulation.runner import run_seed

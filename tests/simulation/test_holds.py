@@ -7,9 +7,9 @@ import pytest
 from bookkeeper.bookie.storage.gc import store_guard
 from bookkeeper.errors import BookKeeperError
 from bookkeeper.metadata.api import ANY
-from bookkeeper.metadata.bookie_records import cluster_directory
-from bookkeeper.metadata.records.store import Table
-from bookkeeper.metadata.restores import Hold, RestoreRecords
+from bookkeeper.metadata.cluster_state.bookie_records import cluster_directory
+from bookkeeper.metadata.cluster_state.restores import Hold, RestoreRecords
+from bookkeeper.metadata.stores.records.store import Table
 
 from .healing import closed_ledgers, healers
 from .scenario import BOOKIES, play

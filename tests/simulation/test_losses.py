@@ -14,8 +14,8 @@ from bookkeeper.doctor.checks import run_checks
 from bookkeeper.doctor.findings import Severity
 from bookkeeper.doctor.inspection import inspect_cluster
 from bookkeeper.errors import BookKeeperError
-from bookkeeper.metadata.lost_entries import lost_entries
-from bookkeeper.metadata.records.store import Table
+from bookkeeper.metadata.cluster_state.lost_entries import lost_entries
+from bookkeeper.metadata.stores.records.store import Table
 from bookkeeper.simulation.checkers.history import payload
 
 from .healing import close, closed_ledgers, healers, names_in

@@ -20,8 +20,8 @@ from bookkeeper.doctor.checks import run_checks
 from bookkeeper.doctor.findings import Severity
 from bookkeeper.doctor.inspection import inspect_cluster
 from bookkeeper.errors import NoSuchBookie, NotEnoughBookiesError
-from bookkeeper.metadata.bookie_records import BookieRecords, MachineRecord
-from bookkeeper.metadata.records.bookies import Discovery
+from bookkeeper.metadata.cluster_state.bookie_records import BookieRecords, MachineRecord
+from bookkeeper.metadata.stores.records.bookies import Discovery
 from bookkeeper.simulation.workloads.combined.drains import read_only
 from bookkeeper.simulation.workloads.simulation import SHORT_TIMEOUTS
 from bookkeeper.streams.segments.ledgers import Replication, StreamLedgers

@@ -11,7 +11,7 @@ import pytest
 
 from bookkeeper import RetentionMode, RetentionPolicy, StreamPolicy
 from bookkeeper.broker.errors import Code
-from bookkeeper.metadata.records.store import Table
+from bookkeeper.metadata.stores.records.store import Table
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord
 from bookkeeper.simulation.workloads.production.timeline import Timeline
 from bookkeeper.streams.publishing.publisher import Publisher

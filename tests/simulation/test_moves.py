@@ -14,9 +14,9 @@ from bookkeeper.bookie.storage.engines import ENGINES
 from bookkeeper.bookie.storage.gc.ledgers import LedgerCollector
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.errors import BookKeeperError
-from bookkeeper.metadata.records.store import Table
-from bookkeeper.metadata.records.underreplication import Lock
-from bookkeeper.metadata.restores import RestoreRecords
+from bookkeeper.metadata.cluster_state.restores import RestoreRecords
+from bookkeeper.metadata.stores.records.store import Table
+from bookkeeper.metadata.stores.records.underreplication import Lock
 from bookkeeper.simulation.checkers.history import Violation
 from tests.mutations.registry import mutated
 from tests.support.interleaving import before

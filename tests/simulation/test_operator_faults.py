@@ -8,7 +8,7 @@ import pytest
 
 from bookkeeper.bookie.storage.db_storage import DbLedgerStorage
 from bookkeeper.bookie.storage.gc.store_guard import StoreGuard
-from bookkeeper.metadata.bookie_records import BookieRecords
+from bookkeeper.metadata.cluster_state.bookie_records import BookieRecords
 from bookkeeper.protocol import v3
 from bookkeeper.protocol.digest import master_key
 from bookkeeper.protocol.messages import AddRequest, Flags

@@ -10,9 +10,9 @@ from bookkeeper.bookie.disk_failures import MAX_RESTARTS
 from bookkeeper.bookie.host.exit_code import ExitCode
 from bookkeeper.bookie.storage.engines import DB, SORTED
 from bookkeeper.errors import BookKeeperError
-from bookkeeper.metadata.bookie_records import BookieRecords
-from bookkeeper.metadata.records.ledgers import ledger_key
-from bookkeeper.metadata.records.store import Table
+from bookkeeper.metadata.cluster_state.bookie_records import BookieRecords
+from bookkeeper.metadata.stores.records.ledgers import ledger_key
+from bookkeeper.metadata.stores.records.store import Table
 from bookkeeper.simulation.workloads.ledgers.programs import eventually
 
 from .scenario import BOOKIES, play

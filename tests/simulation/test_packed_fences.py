@@ -18,8 +18,8 @@ from bookkeeper.bookie.storage.index import fences
 from bookkeeper.bookie.storage.index.fences import PackedFences
 from bookkeeper.bookie.storage.index_files import format as index_format
 from bookkeeper.errors import BookieError
+from bookkeeper.metadata.cluster_state.restores import RestoreRecords
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
-from bookkeeper.metadata.restores import RestoreRecords
 from bookkeeper.protocol import messages as m
 from bookkeeper.protocol import v3
 from bookkeeper.runtime import steps

@@ -12,8 +12,8 @@ from bookkeeper.bookie.storage.engines import DB
 from bookkeeper.client.placement.resolver import DNSToSwitchMapping
 from bookkeeper.doctor.checks import run_checks
 from bookkeeper.doctor.inspection import inspect_cluster
-from bookkeeper.metadata.rebalance_status import RebalanceStatus, status_path
-from bookkeeper.metadata.restores import Hold, RestoreRecords
+from bookkeeper.metadata.cluster_state.rebalance_status import RebalanceStatus, status_path
+from bookkeeper.metadata.cluster_state.restores import Hold, RestoreRecords
 from bookkeeper.runtime.api import DiskUsage
 from bookkeeper.simulation.world.disk import SimulatedFiles, Volume
 

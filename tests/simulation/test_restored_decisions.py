@@ -11,8 +11,8 @@ from bookkeeper import Position, Replication, RetentionMode, RetentionPolicy, St
 from bookkeeper.client.reads.replicas import Replicas
 from bookkeeper.errors import BookKeeperError, LockError, UnsafeOperationError
 from bookkeeper.metadata.api import ANY
-from bookkeeper.metadata.backup_status import request_path
-from bookkeeper.metadata.format_level import FORMAT_LEVEL, raise_format_level
+from bookkeeper.metadata.cluster_state.backup_status import request_path
+from bookkeeper.metadata.cluster_state.format_level import FORMAT_LEVEL, raise_format_level
 from bookkeeper.streams.formats.label import Label
 from bookkeeper.streams.names.logs import Logs
 from bookkeeper.streams.retention.policies import encode_policy

@@ -8,10 +8,10 @@ import pytest
 from bookkeeper import Position, RetentionMode, RetentionPolicy, StreamPolicy, TruncatedError
 from bookkeeper.administration.backup.access import AccessKeeper, read_access_copy
 from bookkeeper.errors import NotFoundError, ServiceUnavailable
-from bookkeeper.metadata.backup_status import BackupStatus, publish_status
-from bookkeeper.metadata.formats.backup import BackupError
-from bookkeeper.metadata.memory import MemoryDriver
-from bookkeeper.metadata.profile_list import Issued, ProfileList, StoredProfiles
+from bookkeeper.metadata.cluster_state.backup_file import BackupError
+from bookkeeper.metadata.cluster_state.backup_status import BackupStatus, publish_status
+from bookkeeper.metadata.cluster_state.profile_list import Issued, ProfileList, StoredProfiles
+from bookkeeper.metadata.stores.memory import MemoryDriver
 from bookkeeper.restoring.roll_forward import _Attempt
 from bookkeeper.streams.formats.label import Action, Decision
 from bookkeeper.topics.acls import Permission

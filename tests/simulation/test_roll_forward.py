@@ -29,11 +29,11 @@ from bookkeeper.client.reads.replicas import Replicas, Reply
 from bookkeeper.client.wire.results import READ
 from bookkeeper.errors import BookKeeperError, MetadataError, UnsafeOperationError
 from bookkeeper.metadata.api import ANY
-from bookkeeper.metadata.backup_status import BackupStatus, publish_status
-from bookkeeper.metadata.bookie_records import BookieRecords, MachineRecord
-from bookkeeper.metadata.formats.backup import Header
-from bookkeeper.metadata.memory import MemoryDriver
-from bookkeeper.metadata.records.store import Table
+from bookkeeper.metadata.cluster_state.backup_file import Header
+from bookkeeper.metadata.cluster_state.backup_status import BackupStatus, publish_status
+from bookkeeper.metadata.cluster_state.bookie_records import BookieRecords, MachineRecord
+from bookkeeper.metadata.stores.memory import MemoryDriver
+from bookkeeper.metadata.stores.records.store import Table
 from bookkeeper.protocol.availability import decode_availability, encode_availability
 from bookkeeper.restoring.ledgers import HeldLedgers
 from bookkeeper.simulation.workloads.streams.base import namespace_of

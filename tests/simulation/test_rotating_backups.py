@@ -16,17 +16,17 @@ from bookkeeper.administration.backup.restore import restore
 from bookkeeper.administration.backup.rotation import HISTORY, Entry, expired, newest_first, parse_name
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.errors import CookieExists, text_of
-from bookkeeper.metadata.backup_status import (
+from bookkeeper.metadata.cluster_state.backup_file import BackupError
+from bookkeeper.metadata.cluster_state.backup_status import (
     RETIRED_SECONDS,
     BackupSummary,
     read_backup_summary,
     read_statuses,
     request_backup,
 )
-from bookkeeper.metadata.formats.backup import BackupError
-from bookkeeper.metadata.memory import MemoryDriver
-from bookkeeper.metadata.records.store import StoreRefused, Table
-from bookkeeper.metadata.restores import RestoreRecords
+from bookkeeper.metadata.cluster_state.restores import RestoreRecords
+from bookkeeper.metadata.stores.memory import MemoryDriver
+from bookkeeper.metadata.stores.records.store import StoreRefused, Table
 from bookkeeper.simulation.workloads.simulation import Simulation
 from bookkeeper.simulation.world.cluster import STORE
 from bookkeeper.simulation.world.disk import Volume

@@ -11,7 +11,7 @@ from statistics import mean
 import pytest
 
 from bookkeeper import WritePolicy
-from bookkeeper.metadata.format_level import mark_new_cluster
+from bookkeeper.metadata.cluster_state.format_level import mark_new_cluster
 from bookkeeper.simulation.workloads.broker.brokers import SimulatedBrokers
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord, encode_batch
 from bookkeeper.simulation.workloads.broker.transactional import TransactionalProducer

@@ -11,8 +11,8 @@ from bookkeeper.broker import Broker, BrokerConfiguration
 from bookkeeper.client.recovery import _Attempt
 from bookkeeper.doctor.checks import run_checks
 from bookkeeper.doctor.inspection import inspect_status
-from bookkeeper.metadata.bookie_records import BookieRecords, SlowReport
-from bookkeeper.metadata.observations import Observation
+from bookkeeper.metadata.cluster_state.bookie_records import BookieRecords, SlowReport
+from bookkeeper.metadata.cluster_state.observations import Observation
 from bookkeeper.simulation.workloads.broker.brokers import SETTINGS
 from bookkeeper.simulation.workloads.streams.base import namespace_on
 

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from bookkeeper.errors import LockError, MetadataError, NotOwnerError
-from bookkeeper.metadata.memory import MemoryDriver
+from bookkeeper.metadata.stores.memory import MemoryDriver
 from bookkeeper.metadata.tree import RecordTree
 from bookkeeper.runtime import Runtime
 from bookkeeper.simulation.world.cluster import SimulatedCluster

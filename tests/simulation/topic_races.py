@@ -11,7 +11,7 @@ from typing import NamedTuple
 import pytest
 
 from bookkeeper.errors import BookKeeperError, ServiceUnavailable
-from bookkeeper.metadata.format_level import mark_new_cluster
+from bookkeeper.metadata.cluster_state.format_level import mark_new_cluster
 from bookkeeper.simulation.checkers.history import Violation
 from bookkeeper.simulation.workloads.simulation import Died
 from bookkeeper.simulation.workloads.streams.base import namespace_of

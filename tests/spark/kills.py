@@ -30,7 +30,7 @@ from pathlib import Path
 from pyspark.sql.functions import window
 
 import bookkeeper
-from bookkeeper.metadata.zookeeper.local_server import LocalZooKeeper
+from bookkeeper.metadata.stores.zookeeper.local_server import LocalZooKeeper
 from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.processes.cluster import LocalCluster
 from bookkeeper.runtime.real import RealRuntime

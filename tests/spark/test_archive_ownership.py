@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from bookkeeper.errors import ConfigurationError
-from bookkeeper.metadata.records.store import RoleRefused
+from bookkeeper.metadata.stores.records.store import RoleRefused
 from bookkeeper.spark.errors import ArchiveError
 from bookkeeper.spark.jobs import offloading
 from bookkeeper.streams.archive.allowed import AllowedArchives

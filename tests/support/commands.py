@@ -93,8 +93,8 @@ def _load() -> None:
     import bookkeeper.cli.main
     import bookkeeper.cli.shell
     import bookkeeper.cli.stream
-    import bookkeeper.metadata.sqlite
-    import bookkeeper.metadata.zookeeper  # noqa: F401
+    import bookkeeper.metadata.stores.sqlite.driver
+    import bookkeeper.metadata.stores.zookeeper  # noqa: F401
 
 
 def _serve(request: dict[str, Any]) -> dict[str, object]:

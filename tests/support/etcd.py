@@ -7,7 +7,7 @@ from itertools import count
 
 from bookkeeper.errors import ServiceUnavailable
 from bookkeeper.metadata import open_driver
-from bookkeeper.metadata.etcd.local_server import LocalEtcd
+from bookkeeper.metadata.stores.etcd.local_server import LocalEtcd
 from bookkeeper.runtime.real import RealRuntime
 from tests.support.metadata_stores import LONG_MS, RecordStoreUnderTest
 from tests.support.programs import require

@@ -29,7 +29,7 @@ from bookkeeper.errors import (
 )
 from bookkeeper.metadata.api import Versioned
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
-from bookkeeper.metadata.memory import MemoryDriver, MemoryStore, StoreFaults
+from bookkeeper.metadata.stores.memory import MemoryDriver, MemoryStore, StoreFaults
 from bookkeeper.protocol import v2, v3
 from bookkeeper.protocol.digest import Crc32cDigest, master_key
 from bookkeeper.protocol.frames import FrameSplitter, frame

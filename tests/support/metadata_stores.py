@@ -15,11 +15,11 @@ import pytest
 from bookkeeper.errors import ServiceUnavailable
 from bookkeeper.metadata.api import MetadataDriver
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
-from bookkeeper.metadata.memory import MemoryDriver, MemoryStore, StoreFaults
-from bookkeeper.metadata.records.driver import RecordDriver
-from bookkeeper.metadata.records.ledgers import ledger_key
-from bookkeeper.metadata.records.store import Table, Transaction
-from bookkeeper.metadata.sqlite import SqliteDriver
+from bookkeeper.metadata.stores.memory import MemoryDriver, MemoryStore, StoreFaults
+from bookkeeper.metadata.stores.records.driver import RecordDriver
+from bookkeeper.metadata.stores.records.ledgers import ledger_key
+from bookkeeper.metadata.stores.records.store import Table, Transaction
+from bookkeeper.metadata.stores.sqlite.driver import SqliteDriver
 from bookkeeper.metadata.uri import parse_service_uri
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.types import BookieId

@@ -19,7 +19,7 @@ from bookkeeper.console.service import ConsoleOptions, serve_console
 from bookkeeper.errors import ServiceUnavailable
 from bookkeeper.http_api.metrics import store
 from bookkeeper.http_api.service import serving
-from bookkeeper.metadata.memory import StoreFaults
+from bookkeeper.metadata.stores.memory import StoreFaults
 from bookkeeper.runtime import DiskUsage, TaskScope
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.runtime.real import RealRuntime

@@ -13,8 +13,8 @@ from aiokafka.errors import KafkaError
 
 import bookkeeper
 from bookkeeper import BookKeeperError, ClientConfiguration
-from bookkeeper.metadata.etcd.connection import Connection
-from bookkeeper.metadata.etcd.messages import RANGE
+from bookkeeper.metadata.stores.etcd.connection import Connection
+from bookkeeper.metadata.stores.etcd.messages import RANGE
 from bookkeeper.metadata.uri import split_address
 from bookkeeper.runtime.real import RealRuntime
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import get_args
 
 import bookkeeper
-from bookkeeper.metadata.etcd import messages as etcd
+from bookkeeper.metadata.stores.etcd import messages as etcd
 from bookkeeper.node.gateway.calls import METHODS
 from bookkeeper.protocol import messages as m
 from bookkeeper.protocol import push, v2, v3

@@ -21,8 +21,8 @@ from kazoo.exceptions import ConnectionLoss
 from kazoo.protocol.serialization import Create, SetData
 
 from bookkeeper.metadata import open_driver
-from bookkeeper.metadata.zookeeper import ZooKeeperDriver
-from bookkeeper.metadata.zookeeper.local_server import LocalZooKeeper
+from bookkeeper.metadata.stores.zookeeper import ZooKeeperDriver
+from bookkeeper.metadata.stores.zookeeper.local_server import LocalZooKeeper
 from bookkeeper.runtime.real import RealRuntime
 from tests.support.waiting import until
 

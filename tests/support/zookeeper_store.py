@@ -9,8 +9,8 @@ from typing import Any, ClassVar
 import pytest
 
 from bookkeeper.metadata.api import MetadataDriver
-from bookkeeper.metadata.zookeeper import ZooKeeperDriver
-from bookkeeper.metadata.zookeeper.paths import MIXED
+from bookkeeper.metadata.stores.zookeeper import ZooKeeperDriver
+from bookkeeper.metadata.stores.zookeeper.paths import MIXED
 from tests.support.metadata_stores import LONG_MS, StoreUnderTest
 from tests.support.zookeeper import LossyKazoo, ServerThread, abandon, expire_session, zookeeper_driver
 

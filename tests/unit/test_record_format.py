@@ -13,8 +13,8 @@ from bookkeeper.bookie.host.generations import Generations
 from bookkeeper.bookie.storage.gc.store_mark import StoreMark, read_mark
 from bookkeeper.broker.cluster.membership import ProducerIds
 from bookkeeper.errors import CorruptMetadata, StreamMetadataError
-from bookkeeper.metadata.bookie_records import BookieRecords, Generation, cluster_directory
-from bookkeeper.metadata.restores import RestoreRecords
+from bookkeeper.metadata.cluster_state.bookie_records import BookieRecords, Generation, cluster_directory
+from bookkeeper.metadata.cluster_state.restores import RestoreRecords
 from bookkeeper.record_format import RecordFormat, Style
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.streams.publishing.marker import Marker, decode_marker, encode_marker

@@ -17,7 +17,7 @@ from bookkeeper.bookie.storage.entry_log.removed import RemovedLogs
 from bookkeeper.bookie.storage.gc.schedule import Schedule
 from bookkeeper.bookie.storage.gc.store_mark import StoreMark, read_mark, write_mark
 from bookkeeper.broker.cluster.membership import ProducerIds
-from bookkeeper.metadata import (
+from bookkeeper.metadata.cluster_state import (
     access_copies,
     backup_status,
     ca_status,
@@ -26,7 +26,7 @@ from bookkeeper.metadata import (
     orphan_counts,
     rebalance_status,
 )
-from bookkeeper.metadata.bookie_records import (
+from bookkeeper.metadata.cluster_state.bookie_records import (
     BookieRecords,
     DiskReport,
     MachineRecord,
@@ -34,10 +34,10 @@ from bookkeeper.metadata.bookie_records import (
     Witness,
     cluster_directory,
 )
+from bookkeeper.metadata.cluster_state.observations import Observation, Observations
+from bookkeeper.metadata.cluster_state.restores import Hold, RestoreRecords
 from bookkeeper.metadata.drivers import open_driver
 from bookkeeper.metadata.ledger_metadata import LOST_ENTRIES, LedgerMetadata
-from bookkeeper.metadata.observations import Observation, Observations
-from bookkeeper.metadata.restores import Hold, RestoreRecords
 from bookkeeper.restoring import access_copy
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.streams import producer_state

@@ -11,8 +11,8 @@ from urllib.parse import urlencode
 from ..config import ServerConfiguration
 from ..errors import BookKeeperError
 from ..metadata.api import BookieServiceInfo, Endpoint
-from ..metadata.walking import gather_bounded
 from ..runtime import Runtime
+from ..runtime.concurrency import gather_bounded
 from ..types import BookieId, is_loopback
 from ..web.auth import Authenticator
 from ..web.client import HttpClient

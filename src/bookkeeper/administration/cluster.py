@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from ..client.arguments import wrong_type
 from ..errors import AlreadyExistsError, ConfigurationError, StoreTimeout
 from ..metadata.api import Mode
-from ..metadata.bookie_records import cluster_directory
-from ..metadata.format_level import create_cluster, raise_format_level, require_nodes
+from ..metadata.cluster_state.bookie_records import cluster_directory
+from ..metadata.cluster_state.format_level import create_cluster, raise_format_level, require_nodes
 from ..namespace.opening import open_namespace
 from ..streams.names.discovery import find_namespaces
 from ..topics.upgrade import check_upgrade, upgrade_namespace

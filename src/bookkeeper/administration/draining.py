@@ -17,7 +17,7 @@ from .. import Namespace, open_namespace
 from ..client.client import BookKeeper
 from ..errors import BookKeeperError, ConfigurationError, NoSuchLedgerOnMetadataError, StreamNotFoundError
 from ..metadata.ledger_metadata import LedgerMetadata
-from ..metadata.walking import gather_bounded
+from ..runtime.concurrency import gather_bounded
 from ..streams.maintenance import RECOVERED_AT_ONCE
 from ..streams.names.discovery import find_namespaces
 from ..streams.names.windows import NEWEST

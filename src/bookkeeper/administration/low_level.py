@@ -17,7 +17,7 @@ from ..errors import (
     UnsafeOperationError,
 )
 from ..metadata.api import ANY, CheckKind
-from ..metadata.format_level import mark_new_cluster
+from ..metadata.cluster_state.format_level import mark_new_cluster
 from ..metadata.formats.cookie import parse_cookie
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..runtime.waiting.rate_limit import RateLimit

@@ -14,7 +14,7 @@ from ..client.placement.mapping import read_assignments
 from ..client.placement.pulsar import RESOLVERS
 from ..errors import CorruptMetadata, IncorrectParameterError
 from ..metadata.api import MetadataDriver
-from ..metadata.rebalance_status import RebalanceStatus
+from ..metadata.cluster_state.rebalance_status import RebalanceStatus
 from ..types import BookieId
 from .context import Operations, bookie_ids, check_range, operation
 from .draining import OpenSegments

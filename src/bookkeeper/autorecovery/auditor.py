@@ -29,7 +29,7 @@ from ..client.client import BookKeeper
 from ..config import ServerConfiguration
 from ..errors import BKError, MetadataError
 from ..metadata.api import CheckKind, MetadataDriver, Mode
-from ..metadata.bookie_records import BookieRecords
+from ..metadata.cluster_state.bookie_records import BookieRecords
 from ..runtime import Runtime, TaskScope
 from ..runtime.tasks import guarded
 from ..types import BookieId

@@ -26,7 +26,7 @@ from ..errors import CorruptMetadata, NoSuchLedger, NoSuchLedgerOnMetadataError,
 from ..metadata.api import MetadataDriver
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..metadata.scan import StoredLedger
-from ..metadata.walking import AT_ONCE
+from ..runtime.concurrency import AT_ONCE
 from ..types import BookieId
 from .checker import digest_of
 from .fragments import bookies_of, fragments_of

@@ -7,7 +7,7 @@ import logging
 from ..client.context import ClientContext
 from ..errors import CorruptMetadata, MetadataError, NoSuchBookie
 from ..metadata.api import MetadataDriver, Mode
-from ..metadata.bookie_records import BookieRecords
+from ..metadata.cluster_state.bookie_records import BookieRecords
 from ..types import BookieId
 
 log = logging.getLogger(__name__)

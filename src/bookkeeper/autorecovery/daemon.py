@@ -15,7 +15,7 @@ from ..config import ServerConfiguration
 from ..errors import BKError, ConfigurationError, LayoutMismatch, MetadataError
 from ..metadata import configured_service_uri, open_driver
 from ..metadata.api import MetadataDriver
-from ..metadata.session_record import SessionRecord
+from ..metadata.cluster_state.session_record import SessionRecord
 from ..runtime import Runtime, TaskScope
 from ..runtime.tasks import first_completed, guarded
 from ..types import BookieId

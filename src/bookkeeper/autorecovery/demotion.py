@@ -17,8 +17,8 @@ from typing import NamedTuple, NoReturn
 from ..client.client import BookKeeper
 from ..errors import BKError, MetadataError
 from ..metadata.api import MetadataDriver, Mode
-from ..metadata.bookie_records import SLOW, BookieRecords, cluster_directory
-from ..metadata.observations import Observation, Observations, demoted_in
+from ..metadata.cluster_state.bookie_records import SLOW, BookieRecords, cluster_directory
+from ..metadata.cluster_state.observations import Observation, Observations, demoted_in
 from ..runtime.tasks import first_completed, guarded
 from ..types import BookieId
 from .link_probe import has_slow_link

@@ -14,9 +14,9 @@ from ..client.client import BookKeeper
 from ..client.reads.replicas import Copy, CopyStatus, Replicas
 from ..errors import BKError, DataUnknownError
 from ..metadata.api import MetadataDriver
-from ..metadata.bookie_records import BookieRecords
+from ..metadata.cluster_state.bookie_records import BookieRecords
+from ..metadata.cluster_state.lost_entries import lost_entries
 from ..metadata.ledger_metadata import LedgerMetadata
-from ..metadata.lost_entries import lost_entries
 from ..types import BookieId
 from .checker import digest_of
 

@@ -13,8 +13,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 
+from ..metadata.cluster_state.lost_entries import first_surviving, lost_entries
 from ..metadata.ledger_metadata import LedgerMetadata
-from ..metadata.lost_entries import first_surviving, lost_entries
 from ..protocol.availability import Availability
 from ..runtime.api import Random
 from ..types import BookieId, LedgerState, Quorums

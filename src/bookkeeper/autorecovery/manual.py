@@ -34,10 +34,11 @@ from ..errors import (
     UnsafeOperationError,
 )
 from ..metadata.api import MetadataDriver
-from ..metadata.bookie_records import BookieRecords
+from ..metadata.cluster_state.bookie_records import BookieRecords
 from ..metadata.ledger_metadata import LedgerMetadata
-from ..metadata.walking import AT_ONCE, records
+from ..metadata.walking import records
 from ..runtime import TaskScope
+from ..runtime.concurrency import AT_ONCE
 from ..types import BookieId, LedgerState
 from .blockers import Blockers
 from .checker import Damage

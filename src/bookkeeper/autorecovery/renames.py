@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 
 from ..errors import NoSuchLedger
 from ..metadata.api import MetadataDriver
-from ..metadata.bookie_records import BookieRecords
+from ..metadata.cluster_state.bookie_records import BookieRecords
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..metadata.scan import PAGE_RECORDS, StoredLedger
 from ..metadata.update import update_ledger

@@ -37,7 +37,7 @@ from ..errors import (
     SessionLost,
 )
 from ..metadata.api import LedgerLock, MetadataDriver, Mode
-from ..metadata.bookie_records import BookieRecords
+from ..metadata.cluster_state.bookie_records import BookieRecords
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..protocol.digest import master_key
 from ..runtime import Runtime

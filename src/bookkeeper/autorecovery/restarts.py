@@ -20,7 +20,7 @@ from ..client.context import Placement
 from ..config import ServerConfiguration
 from ..errors import NotInitialized
 from ..metadata.api import MetadataDriver
-from ..metadata.bookie_records import BookieRecords
+from ..metadata.cluster_state.bookie_records import BookieRecords
 from ..runtime import Runtime
 from ..types import BookieId
 

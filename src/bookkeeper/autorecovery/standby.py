@@ -11,7 +11,7 @@ import logging
 
 from ..errors import MetadataError
 from ..metadata.api import MetadataDriver
-from ..metadata.session_record import read_session_records
+from ..metadata.cluster_state.session_record import read_session_records
 from .daemon import session_owner
 
 log = logging.getLogger(__name__)

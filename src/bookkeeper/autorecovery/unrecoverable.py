@@ -22,10 +22,10 @@ from ..client.reads.replicas import Replicas
 from ..client.wire.results import DATA_UNKNOWN, EXPLICIT_NEGATIVES, OK, READ, result_code
 from ..errors import BKError, CorruptMetadata, IllegalOpError, ReadError, from_code
 from ..metadata.api import MetadataDriver
-from ..metadata.bookie_records import BookieRecords
+from ..metadata.cluster_state.bookie_records import BookieRecords
+from ..metadata.cluster_state.lost_entries import lost_entries, with_lost_entries
+from ..metadata.cluster_state.restores import RestoreRecords
 from ..metadata.ledger_metadata import LedgerMetadata
-from ..metadata.lost_entries import lost_entries, with_lost_entries
-from ..metadata.restores import RestoreRecords
 from ..metadata.walking import records
 from ..protocol.digest import master_key
 from ..protocol.messages import Flags, ReadRequest

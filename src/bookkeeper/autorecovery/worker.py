@@ -47,9 +47,9 @@ from ..errors import (
     SessionLost,
 )
 from ..metadata.api import LedgerLock, MetadataDriver, Mode
-from ..metadata.bookie_records import BookieRecords
+from ..metadata.cluster_state.bookie_records import BookieRecords
+from ..metadata.cluster_state.restores import RestoreRecords
 from ..metadata.ledger_metadata import LedgerMetadata
-from ..metadata.restores import RestoreRecords
 from ..runtime import Runtime, TaskScope
 from ..runtime.tasks import guarded
 from ..types import BookieId, LedgerState

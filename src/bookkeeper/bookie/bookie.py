@@ -29,8 +29,8 @@ from ..config import ServerConfiguration
 from ..errors import ConfigurationError, NoWritableLedgerDirError
 from ..metadata import open_driver
 from ..metadata.api import MetadataDriver
-from ..metadata.bookie_records import BookieRecords, directory_of
-from ..metadata.session_record import SessionRecord
+from ..metadata.cluster_state.bookie_records import BookieRecords, directory_of
+from ..metadata.cluster_state.session_record import SessionRecord
 from ..metadata.uri import configured_service_uri
 from ..protocol.identity import BookieIdentity
 from ..runtime import Runtime, ServiceListener, SocketOptions

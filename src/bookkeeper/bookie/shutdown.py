@@ -21,7 +21,7 @@ from collections.abc import Awaitable
 from ..config import ServerConfiguration
 from ..errors import BookKeeperError, MetadataError
 from ..metadata.api import MetadataDriver
-from ..metadata.bookie_records import BookieRecords
+from ..metadata.cluster_state.bookie_records import BookieRecords
 from ..runtime import Runtime, ServiceListener
 from .host import dirty
 from .life import Life

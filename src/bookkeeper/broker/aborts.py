@@ -7,8 +7,8 @@ from contextlib import aclosing
 from functools import partial
 
 from ..errors import BookKeeperError
-from ..metadata.walking import gather_bounded
 from ..runtime import TaskScope
+from ..runtime.concurrency import gather_bounded
 from ..streams.formats.transactions import GROUP, Participant, TransactionKey
 from ..topics.groups import partition_of_group
 from ..topics.topic import OFFSETS_TOPIC

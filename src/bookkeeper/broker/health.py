@@ -16,10 +16,10 @@ from itertools import islice
 from textwrap import shorten
 
 from ..errors import BKError, MetadataError
-from ..metadata.observations import Observations, demoted_in
+from ..metadata.cluster_state.observations import Observations, demoted_in
 from ..metadata.tree import EphemeralNode
-from ..metadata.walking import gather_bounded
 from ..runtime import TaskScope
+from ..runtime.concurrency import gather_bounded
 from ..runtime.steps import one_by_one
 from ..topics.reports import BrokerReport, BrokerReports
 from ..types import BookieId

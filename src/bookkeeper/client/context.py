@@ -10,7 +10,7 @@ from weakref import WeakSet
 
 from ..config import ClientConfiguration
 from ..metadata.api import BookieDirectory, LedgerIdAllocator, LedgerStore, MetadataDriver
-from ..metadata.roll_forward import RollForwardState
+from ..metadata.cluster_state.roll_forward import RollForwardState
 from ..metadata.tree import RecordTree
 from ..protocol.messages import Request, Response
 from ..runtime.api import Runtime

@@ -14,8 +14,8 @@ from collections.abc import Awaitable
 from itertools import islice
 
 from ..errors import MetadataError
-from ..metadata.bookie_records import BookieRecords, SlowReport
-from ..metadata.observations import Observation, Observations
+from ..metadata.cluster_state.bookie_records import BookieRecords, SlowReport
+from ..metadata.cluster_state.observations import Observation, Observations
 from ..quorum.lag import Backlog, Lag, Sample
 from ..runtime.awake import AwakeClock
 from ..types import BookieId

@@ -26,15 +26,15 @@ from ..metadata.api import (
     Version,
     Versioned,
 )
-from ..metadata.bookie_records import BookieRecords, MachineRecord, cluster_directory
+from ..metadata.cluster_state.bookie_records import BookieRecords, MachineRecord, cluster_directory
+from ..metadata.cluster_state.restores import RestoreRecords
+from ..metadata.cluster_state.roll_forward import RollForwardState
 from ..metadata.formats.ledger import serialize
 from ..metadata.ledger_metadata import LedgerMetadata
-from ..metadata.restores import RestoreRecords
-from ..metadata.roll_forward import RollForwardState
 from ..metadata.scan import PAGE_RECORDS, StoredLedger
 from ..metadata.tree import EphemeralNode, Listing, Node, Operation, ReadBatch, RecordTree, Written
-from ..metadata.walking import concurrently
 from ..runtime import Runtime
+from ..runtime.concurrency import concurrently
 from ..runtime.loop_thread import ThisThread
 from ..types import BookieId
 

@@ -11,8 +11,8 @@ from typing import Any
 from ..administration.admin import Admin
 from ..errors import CorruptMetadata, NoSuchLedger
 from ..metadata.ledger_metadata import LedgerMetadata
-from ..metadata.walking import concurrently
 from ..quorum.distribution import Distribution
+from ..runtime.concurrency import concurrently
 from ..web.messages import MAX_ID, BadBodyError, Request
 from .ledger_index import ALL, problems, terms_of
 from .monitor import Monitor

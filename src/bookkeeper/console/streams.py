@@ -14,9 +14,9 @@ from typing import Any, TypeVar
 
 from .. import EARLIEST, Namespace, Record, SequenceId, StreamEmptyError, open_namespace
 from ..errors import BookKeeperError, NamespaceNotBoundError, NoSuchLedgerError
-from ..metadata.walking import concurrently
 from ..namespace.tools.outline import Outline, outline, start_before
 from ..runtime import TaskScope
+from ..runtime.concurrency import concurrently
 from ..runtime.shielding import shielded
 from ..streams.dlsn import DLSN, position_text
 from ..streams.formats.segment import SegmentMetadata

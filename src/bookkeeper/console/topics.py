@@ -11,9 +11,9 @@ from typing import Any
 
 from .. import Namespace
 from ..errors import NamespaceNotBoundError
-from ..metadata.walking import concurrently
 from ..namespace.tools.management import topic_subscribers
 from ..namespace.tools.topic_details import main_settings, topic_acls
+from ..runtime.concurrency import concurrently
 from ..topics.catalog import Topics
 from ..topics.errors import GroupNotFoundError, TopicNotFoundError
 from ..topics.group_admin import summarize_groups

@@ -9,7 +9,7 @@ from contextlib import suppress
 from ..client.client import BookKeeper
 from ..metadata.api import BookieServiceInfo, MetadataDriver
 from ..metadata.members import HasNodes
-from ..metadata.records.store import RoleRefused
+from ..metadata.stores.records.store import RoleRefused
 from ..metadata.values import MACHINE_ID
 from ..security.settings import ClientSecurity
 from ..streams.features import Feature

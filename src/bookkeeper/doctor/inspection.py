@@ -13,18 +13,18 @@ from ..client.context import Placement
 from ..client.placement.usage import outlined_size, replica_sizes, unconfined_outline
 from ..errors import BKError, ClientClosedError, CorruptMetadata, NoSuchBookie, NotInitialized, SecurityError
 from ..metadata.api import MetadataDriver, Mode
-from ..metadata.backup_status import read_backup_summary
-from ..metadata.bookie_records import BookieRecords, cluster_directory
-from ..metadata.ca_status import read_ca_statuses
+from ..metadata.cluster_state.backup_status import read_backup_summary
+from ..metadata.cluster_state.bookie_records import BookieRecords, cluster_directory
+from ..metadata.cluster_state.ca_status import read_ca_statuses
+from ..metadata.cluster_state.observations import Observations, demoted_in
+from ..metadata.cluster_state.profile_list import StoredProfiles
+from ..metadata.cluster_state.rebalance_status import read_status
+from ..metadata.cluster_state.restores import RestoreRecords
 from ..metadata.formats.ledger import Outline
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..metadata.members import HasMembers
-from ..metadata.observations import Observations, demoted_in
-from ..metadata.profile_list import StoredProfiles
-from ..metadata.rebalance_status import read_status
-from ..metadata.records.store import RoleRefused
-from ..metadata.restores import RestoreRecords
 from ..metadata.space import HasQuota
+from ..metadata.stores.records.store import RoleRefused
 from ..metadata.uri import gateway_port
 from ..types import BookieId
 from .gateways import failing_gateways

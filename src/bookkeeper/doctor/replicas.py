@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import NamedTuple
 
+from ..metadata.cluster_state.lost_entries import first_surviving, lost_entries
 from ..metadata.ledger_metadata import LedgerMetadata
-from ..metadata.lost_entries import first_surviving, lost_entries
 from ..quorum.distribution import Distribution, quorum_coverage
 from ..types import BookieId
 

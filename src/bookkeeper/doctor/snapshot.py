@@ -12,13 +12,13 @@ from ..client.placement.groups import BookieGroups
 from ..client.placement.machines import usable
 from ..client.placement.topology import host_of
 from ..metadata.api import BookieServiceInfo
-from ..metadata.backup_status import BackupSummary
-from ..metadata.bookie_records import DiskReport, SlowReport
-from ..metadata.ca_status import CaStatus
+from ..metadata.cluster_state.backup_status import BackupSummary
+from ..metadata.cluster_state.bookie_records import DiskReport, SlowReport
+from ..metadata.cluster_state.ca_status import CaStatus
+from ..metadata.cluster_state.profile_list import ProfileList
+from ..metadata.cluster_state.rebalance_status import RebalanceStatus
+from ..metadata.cluster_state.restores import HoldStatus
 from ..metadata.members import Members
-from ..metadata.profile_list import ProfileList
-from ..metadata.rebalance_status import RebalanceStatus
-from ..metadata.restores import HoldStatus
 from ..metadata.space import Space, Usage
 from ..types import BookieId
 

@@ -2,10 +2,10 @@
 
 | scheme | driver | needs |
 |---|---|---|
-| zk | `zookeeper.ZooKeeperDriver` | the extra `zookeeper` (kazoo) |
-| etcd | `etcd.driver.EtcdDriver` | the extra `etcd` (grpclib) |
-| sqlite | `sqlite.SqliteDriver` | nothing; one machine |
-| memory | `memory.MemoryDriver` | nothing; one process. Runtimes that share a `services` table share the store |
+| zk | `stores.zookeeper.ZooKeeperDriver` | the extra `zookeeper` (kazoo) |
+| etcd | `stores.etcd.driver.EtcdDriver` | the extra `etcd` (grpclib) |
+| sqlite | `stores.sqlite.driver.SqliteDriver` | nothing; one machine |
+| memory | `stores.memory.MemoryDriver` | nothing; one process. Runtimes that share a `services` table share the store |
 
 Drivers are imported on first use.
 """
@@ -20,7 +20,7 @@ from ..errors import ConfigurationError
 from ..runtime import Runtime
 from ..version import install_hint
 from .api import MetadataDriver
-from .records.driver import DEFAULT_SESSION_TIMEOUT_MS
+from .stores.records.driver import DEFAULT_SESSION_TIMEOUT_MS
 from .uri import ServiceUri, parse_service_uri
 
 Conf = Mapping[str, Any]
@@ -52,7 +52,7 @@ def _store_mark_time(conf: Conf) -> bool:
 
 
 def _memory(uri: ServiceUri, runtime: Runtime, conf: Conf) -> MetadataDriver:
-    from .memory import MemoryDriver, MemoryStore
+    from .stores.memory import MemoryDriver, MemoryStore
 
     address = f"memory://{uri.hosts[0]}"
     store = runtime.services.get(address)
@@ -62,14 +62,14 @@ def _memory(uri: ServiceUri, runtime: Runtime, conf: Conf) -> MetadataDriver:
 
 
 def _sqlite(uri: ServiceUri, runtime: Runtime, conf: Conf) -> MetadataDriver:
-    from .sqlite import SqliteDriver
+    from .stores.sqlite.driver import SqliteDriver
 
     return SqliteDriver(uri, runtime, session_timeout_ms=_timeout(conf), store_mark_time=_store_mark_time(conf))
 
 
 def _zookeeper(uri: ServiceUri, runtime: Runtime, conf: Conf) -> MetadataDriver:
     try:
-        from .zookeeper import ZooKeeperDriver
+        from .stores.zookeeper import ZooKeeperDriver
     except ModuleNotFoundError as error:
         if (error.name or "").partition(".")[0] != "kazoo":
             raise
@@ -81,7 +81,7 @@ def _zookeeper(uri: ServiceUri, runtime: Runtime, conf: Conf) -> MetadataDriver:
 
 def _etcd(uri: ServiceUri, runtime: Runtime, conf: Conf) -> MetadataDriver:
     try:
-        from .etcd.driver import EtcdDriver
+        from .stores.etcd.driver import EtcdDriver
     except ModuleNotFoundError as error:
         if (error.name or "").partition(".")[0] != "grpclib":
             raise

@@ -18,10 +18,10 @@ from contextlib import AsyncExitStack, suppress
 from typing import TypeVar
 
 from ..errors import RecordRefused, RecordTooLarge, StreamConflictError
+from ..runtime.concurrency import AT_ONCE, gather_bounded
 from ..runtime.waiting.backoff import Backoff
 from .tree import Check, Create, Delete, Node, Operation, RecordTree, Write, parent_of
 from .versions import ANY, Version
-from .walking import AT_ONCE, gather_bounded
 
 T = TypeVar("T")
 

@@ -19,7 +19,7 @@ from ..client.client import BookKeeper, connect
 from ..config import ClientConfiguration
 from ..errors import ConfigurationError, MetadataError, ServiceUnavailable, UnsafeOperationError
 from ..metadata.api import MetadataDriver
-from ..metadata.ca_status import CaStatus, read_ca_statuses, request_exclusive
+from ..metadata.cluster_state.ca_status import CaStatus, read_ca_statuses, request_exclusive
 from ..runtime import Runtime
 from ..security.cluster_ca import ClusterCa
 from .certificates import CHECK_SECONDS

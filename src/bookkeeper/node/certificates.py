@@ -24,7 +24,7 @@ from cryptography import x509
 
 from ..errors import BookKeeperError, ConfigurationError
 from ..metadata.api import MetadataDriver
-from ..metadata.ca_status import CaStatus, is_exclusive_requested, publish_ca_status
+from ..metadata.cluster_state.ca_status import CaStatus, is_exclusive_requested, publish_ca_status
 from ..runtime import Runtime
 from ..security.access import ISSUERS_FILE
 from ..security.certificates import names_host

@@ -13,8 +13,8 @@ from ..bookie.file_names import INSTANCE_PREFIX
 from ..bookie.host.directories import Directories
 from ..bookie.host.identity import identify
 from ..errors import AlreadyExistsError, BookKeeperError, ConfigurationError, text_of
-from ..metadata.identity import RESTORING
-from ..metadata.records.store import CredentialsRefused
+from ..metadata.stores.identity import RESTORING
+from ..metadata.stores.records.store import CredentialsRefused
 from ..runtime import Runtime
 from ..runtime.waiting.backoff import Backoff, Pauses
 from ..settings.compatibility import has_cookie

@@ -17,7 +17,7 @@ from ..config import ServerConfiguration
 from ..errors import BookKeeperError, ConfigurationError, MetadataError
 from ..metadata import open_driver
 from ..metadata.api import MetadataDriver
-from ..metadata.observations import Observations, demoted_in
+from ..metadata.cluster_state.observations import Observations, demoted_in
 from ..processes.supervisor import Child, on_stop_signal, write_line
 from ..runtime import Runtime, TaskScope
 from ..streams.features import Feature

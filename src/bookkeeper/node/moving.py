@@ -10,8 +10,8 @@ from pathlib import Path
 
 from ..errors import ConfigurationError, MetadataError, NotFoundError, UnsafeOperationError
 from ..metadata.api import MetadataDriver
-from ..metadata.bookie_records import cluster_directory
-from ..metadata.format_level import UPGRADE_COMMAND, read_format_level
+from ..metadata.cluster_state.bookie_records import cluster_directory
+from ..metadata.cluster_state.format_level import UPGRADE_COMMAND, read_format_level
 from ..runtime import Runtime
 from ..streams.features import Feature
 from .addresses import Address, Addresses, address_of, machine_at, merged

@@ -19,10 +19,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ..errors import AlreadyExistsError, ConfigurationError, NotFoundError, UnsafeOperationError
-from ..metadata.bookie_records import cluster_directory
-from ..metadata.format_level import UPGRADE_COMMAND, read_format_level, require_nodes
+from ..metadata.cluster_state.bookie_records import cluster_directory
+from ..metadata.cluster_state.format_level import UPGRADE_COMMAND, read_format_level, require_nodes
+from ..metadata.cluster_state.profile_list import FORMAT, Issued, ProfileList, StoredProfiles
 from ..metadata.members import HasNodes
-from ..metadata.profile_list import FORMAT, Issued, ProfileList, StoredProfiles
 from ..namespace.namespace import Namespace
 from ..record_format import RecordFormat
 from ..security.access import Role, utc_text

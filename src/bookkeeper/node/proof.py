@@ -11,7 +11,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from ..errors import ConfigurationError, MetadataError, text_of
-from ..metadata.etcd.connection import QuotaExceeded
+from ..metadata.stores.etcd.connection import QuotaExceeded
 from ..runtime import Runtime
 from . import checks
 from .etcd.keeper import LEASE_SECONDS

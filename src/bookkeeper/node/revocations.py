@@ -15,10 +15,10 @@ from typing import NoReturn
 
 from ..errors import BookKeeperError, text_of
 from ..metadata.api import MetadataDriver
-from ..metadata.bookie_records import cluster_directory
-from ..metadata.format_level import FORMAT_LEVEL, read_format_level
+from ..metadata.cluster_state.bookie_records import cluster_directory
+from ..metadata.cluster_state.format_level import FORMAT_LEVEL, read_format_level
+from ..metadata.cluster_state.profile_list import FORMAT, ProfileList, StoredProfiles
 from ..metadata.members import HasNodes
-from ..metadata.profile_list import FORMAT, ProfileList, StoredProfiles
 from ..security.access import REVOKED, REVOKED_FILE, Revoked
 from ..security.secret_files import update_secret
 from ..streams.features import Feature

@@ -30,7 +30,7 @@ from ..config import BOOKIE_KEYS, ENVIRONMENT_PREFIXES, ServerConfiguration, Sto
 from ..errors import BookKeeperError, ConfigurationError
 from ..metadata import open_driver
 from ..metadata.api import MetadataDriver, Mode
-from ..metadata.format_level import create_cluster
+from ..metadata.cluster_state.format_level import create_cluster
 from ..properties import escape
 from ..runtime import Runtime
 from ..runtime.ports import HOST, free_port, is_free

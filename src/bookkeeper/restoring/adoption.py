@@ -8,7 +8,7 @@ from itertools import chain as flatten
 
 from ..errors import StreamStateError
 from ..metadata.tree import Check, Create, Delete, Operation, Write
-from ..metadata.walking import gather_bounded
+from ..runtime.concurrency import gather_bounded
 from ..streams.compaction.ledgers import Leftovers
 from ..streams.dlsn import DLSN
 from ..streams.formats.label import Action

@@ -9,9 +9,9 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from ..errors import BookKeeperError
-from ..metadata.formats.backup import Cluster, Cookie, Header, Ledger, Line, TreeNode
+from ..metadata.cluster_state.backup_file import Cluster, Cookie, Header, Ledger, Line, TreeNode
 from ..metadata.formats.ledger import parse
-from ..metadata.id_blocks import BLOCK_BITS
+from ..metadata.stores.id_blocks import BLOCK_BITS
 from ..record_format import RecordFormat, Style
 from ..streams.formats.segment import Truncation, decode_segment
 from ..streams.names.pages import segment_records

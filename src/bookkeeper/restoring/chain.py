@@ -17,8 +17,8 @@ from operator import or_
 from typing import NamedTuple
 
 from ..errors import StreamStateError
-from ..metadata.id_blocks import BLOCK_BITS
-from ..metadata.walking import gather_bounded
+from ..metadata.stores.id_blocks import BLOCK_BITS
+from ..runtime.concurrency import gather_bounded
 from ..streams.dlsn import DLSN
 from ..streams.formats.kinds import is_content
 from ..streams.formats.label import Kind, last_record

@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from ..errors import StreamError
-from ..metadata.walking import gather_bounded
+from ..runtime.concurrency import gather_bounded
 from ..streams.names.namespaces import NamespaceSettings
 from ..streams.operations import Streams
 from ..streams.retention.choice import RetentionPolicy

@@ -30,10 +30,10 @@ from ..errors import (
 from ..metadata.api import Versioned
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..metadata.update import remove_ledger
-from ..metadata.walking import concurrently, gather_bounded
 from ..protocol.digest import digest_for, master_key
 from ..protocol.messages import AddRequest, Flags, ReadRequest
 from ..quorum.distribution import Distribution
+from ..runtime.concurrency import concurrently, gather_bounded
 from ..streams.errors import CorruptEntryError
 from ..streams.formats.entry import decode_entry
 from ..streams.formats.label import LedgerLabel

@@ -12,7 +12,7 @@ from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from ..metadata.id_blocks import BLOCK_BITS
+from ..metadata.stores.id_blocks import BLOCK_BITS
 from ..streams.formats.label import Action, Kind, Label, StreamLabel, as_written
 from ..streams.formats.segment import SegmentMetadata, decode_segment
 from ..streams.retention.offloaded import decode_offloaded

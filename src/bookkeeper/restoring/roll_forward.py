@@ -32,11 +32,11 @@ from ..errors import (
     Unsupported,
 )
 from ..metadata.api import MetadataDriver, Versioned
+from ..metadata.cluster_state.restores import UNREPORTED_REMEDY, RestoreRecords
+from ..metadata.cluster_state.roll_forward import ACCESS, BASELINE, FOUND, MOVED, REPORT, SETTLED, RollForwardState
 from ..metadata.members import HasNodes
-from ..metadata.restores import UNREPORTED_REMEDY, RestoreRecords
-from ..metadata.roll_forward import ACCESS, BASELINE, FOUND, MOVED, REPORT, SETTLED, RollForwardState
 from ..metadata.tree import Check
-from ..metadata.walking import gather_bounded
+from ..runtime.concurrency import gather_bounded
 from ..streams.dlsn import DLSN
 from ..streams.errors import SegmentFormatError
 from ..streams.features import Feature

@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from ..errors import NoSuchRecord, RecordExists
 from ..metadata.tree import RecordTree
-from ..metadata.walking import gather_bounded
+from ..runtime.concurrency import gather_bounded
 from ..streams.formats.label import Kind, Label, LedgerLabel
 from ..streams.publishing.marker import Marker, State, decode_marker, encode_marker
 from ..streams.publishing.staging import Run, RunState, encode_run, part_path, run_path, sink_path

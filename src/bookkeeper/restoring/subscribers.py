@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from ..errors import IncorrectParameterError, NotOwnerError, StreamError
-from ..metadata.walking import AT_ONCE, gather_bounded
+from ..runtime.concurrency import AT_ONCE, gather_bounded
 from ..streams.context import NamespaceContext
 from ..streams.dlsn import DLSN
 from ..streams.formats.label import Action, Label

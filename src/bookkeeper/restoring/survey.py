@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
 from ..errors import StreamMetadataError
-from ..metadata.walking import gather_bounded
+from ..runtime.concurrency import gather_bounded
 from ..streams.errors import CorruptEntryError
 from ..streams.formats.entry import decode_entry
 from ..streams.formats.label import Kind, Label, decode_label, is_draft

@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from ..metadata.walking import gather_bounded
+from ..runtime.concurrency import gather_bounded
 from ..streams.formats.label import Action, Label
 from ..streams.names.namespaces import NamespaceSettings
 from ..streams.operations import Streams

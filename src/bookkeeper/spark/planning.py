@@ -23,7 +23,7 @@ from typing import NamedTuple
 from ..client.client import BookKeeper
 from ..errors import NoSuchLedgerOnMetadataError
 from ..metadata.ledger_metadata import LedgerMetadata
-from ..metadata.walking import gather_bounded
+from ..runtime.concurrency import gather_bounded
 from ..streams.reading.ranges import Snapshot as Snapshot
 from ..types import MAX_LEDGER_ID
 from .bounds import Bounds

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from ..client.client import BookKeeper
 from ..errors import Unsupported
-from ..metadata.backup_status import request_backup
+from ..metadata.cluster_state.backup_status import request_backup
 from ..metadata.transactions import TreeTransaction, transact
 from ..metadata.tree import RecordTree
 from ..runtime.tasks import overlapped

@@ -17,7 +17,7 @@ from typing import TypeVar
 
 from ..client.client import BookKeeper
 from ..errors import BookKeeperError, MetadataStoreError, text_of
-from ..metadata.backup_status import request_backup
+from ..metadata.cluster_state.backup_status import request_backup
 from ..runtime.shielding import shielded
 from ..runtime.tasks import both
 from .formats.label import Decision, Kind, Label

@@ -9,7 +9,7 @@ from __future__ import annotations
 from enum import Enum
 from typing import TYPE_CHECKING
 
-from ..metadata.format_level import read_format_level
+from ..metadata.cluster_state.format_level import read_format_level
 from ..metadata.tree import RecordTree
 from .brokers import LEVEL, Node, registered_brokers
 from .names.paths import KAFKA

@@ -22,7 +22,7 @@ from ..metadata.api import Versioned
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..metadata.transactions import TreeTransaction
 from ..metadata.tree import Delete, parent_of
-from ..metadata.walking import AT_ONCE, gather_bounded
+from ..runtime.concurrency import AT_ONCE, gather_bounded
 from ..runtime.tasks import both, overlapped
 from .context import NamespaceContext
 from .formats.segment import decode_segment

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 
 from ..client.client import BookKeeper
 from ..errors import BookKeeperError
-from ..metadata.roll_forward import RollForwardRecords
+from ..metadata.cluster_state.roll_forward import RollForwardRecords
 from ..metadata.tree import RecordTree
 from ..runtime.shielding import shielded
 

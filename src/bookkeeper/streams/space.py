@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 from ..errors import BKError
-from ..metadata.walking import gather_bounded
+from ..runtime.concurrency import gather_bounded
 from .compaction.ledgers import unreferenced
 from .dlsn import DLSN, LOWER_BOUND
 from .formats.segment import SegmentMetadata, Truncation

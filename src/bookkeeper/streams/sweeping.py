@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 
 from ..errors import BookKeeperError, InvalidStreamNameError, RecordRefused, StreamConflictError
-from ..metadata.identity import RESTORING
+from ..metadata.stores.identity import RESTORING
 from ..metadata.transactions import TreeTransaction, transact
 from ..metadata.tree import Delete, RecordTree
 from .context import NamespaceContext

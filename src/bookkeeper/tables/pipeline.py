@@ -17,7 +17,7 @@ from typing import NamedTuple
 from pyarrow import fs
 
 from .. import Namespace
-from ..metadata.walking import gather_bounded
+from ..runtime.concurrency import gather_bounded
 from ..spark.errors import OptionError
 from ..spark.files import locate
 from ..spark.planning import AT_ONCE

@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 
 from .. import Namespace, StreamSchema
 from ..errors import BookKeeperError
-from ..metadata.records.store import RoleRefused
-from ..metadata.walking import gather_bounded
+from ..metadata.stores.records.store import RoleRefused
+from ..runtime.concurrency import gather_bounded
 from ..spark.planning import AT_ONCE
 from ..spark.session import Connected
 from ..spark.streaming.admission import UNLIMITED

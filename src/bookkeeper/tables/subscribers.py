@@ -15,7 +15,7 @@ from urllib.parse import quote, unquote
 
 from .. import Namespace
 from ..errors import StreamNotFoundError
-from ..metadata.records.store import RoleRefused
+from ..metadata.stores.records.store import RoleRefused
 from ..spark.errors import OptionError
 from .table import Table
 

@@ -16,7 +16,7 @@ from ..client.client import connect
 from ..config import ServerConfiguration
 from ..errors import IllegalOpError, IncorrectParameterError
 from ..metadata import open_driver
-from ..metadata.format_level import create_cluster
+from ..metadata.cluster_state.format_level import create_cluster
 from ..peers import open_peers
 from ..runtime.loop_thread import LoopThread
 from ..runtime.ports import HOST, free_port

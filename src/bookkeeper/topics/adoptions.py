@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import partial
 
 from ..errors import BookKeeperError, StreamError, StreamMetadataError
-from ..metadata.walking import gather_bounded
+from ..runtime.concurrency import gather_bounded
 from ..runtime.tasks import both
 from ..streams.context import NamespaceContext
 from ..streams.formats.label import Kind, Label, StreamLabel

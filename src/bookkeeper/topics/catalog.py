@@ -18,7 +18,7 @@ from itertools import count, takewhile
 from ..errors import BookKeeperError, NoSuchRecord, RecordExists, StreamConflictError, Unsupported
 from ..metadata.transactions import TreeTransaction, transact
 from ..metadata.tree import Operation
-from ..metadata.walking import gather_bounded
+from ..runtime.concurrency import gather_bounded
 from ..streams.features import Feature
 from ..streams.names.namespaces import NamespaceSettings, decode_settings, encode_settings, settings_path
 from ..streams.operations import Streams

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 from ..errors import RecordTooLarge, StreamConflictError, StreamMetadataError, StreamNotFoundError
 from ..metadata.transactions import MAX_ATTEMPTS, TreeTransaction, in_halves, transact
-from ..metadata.walking import AT_ONCE, gather_bounded
+from ..runtime.concurrency import AT_ONCE, gather_bounded
 from ..streams.formats.keyed import Codec
 from ..streams.formats.label import Action, Decision
 from ..streams.names.namespaces import decode_settings, encode_settings, settings_path

@@ -15,8 +15,8 @@ from datetime import datetime
 from typing import NamedTuple
 
 from ..errors import IncorrectParameterError, MetadataStoreError
-from ..metadata.walking import gather_bounded
 from ..runtime import TaskScope
+from ..runtime.concurrency import gather_bounded
 from ..streams.dlsn import DLSN
 from ..streams.errors import EndOfStreamError, StreamEmptyError
 from ..streams.formats.keyed import Headers

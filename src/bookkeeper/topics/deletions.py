@@ -21,7 +21,7 @@ from typing import NamedTuple
 from ..errors import BookKeeperError, NoSuchRecord, StreamConflictError, StreamNotFoundError
 from ..metadata.transactions import TreeTransaction, in_halves, transact
 from ..metadata.tree import Delete, Node
-from ..metadata.walking import AT_ONCE, concurrently, gather_bounded
+from ..runtime.concurrency import AT_ONCE, concurrently, gather_bounded
 from ..runtime.tasks import both
 from ..streams.formats.label import Action, Decision, StreamLabel
 from ..streams.names.directories import delete_each

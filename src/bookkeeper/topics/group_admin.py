@@ -17,7 +17,7 @@ from datetime import datetime
 from functools import partial
 
 from ..errors import IncorrectParameterError, NotOwnerError, UnsafeOperationError
-from ..metadata.walking import gather_bounded
+from ..runtime.concurrency import gather_bounded
 from ..streams.operations import Streams
 from ..streams.reading.starts import EARLIEST, Latest, SequenceId, StartAt, parse_start
 from ..streams.stream import Stream

@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from ..errors import StreamMetadataError, StreamStateError
-from ..metadata.walking import concurrently
+from ..runtime.concurrency import concurrently
 from ..streams.dlsn import DLSN
 from ..streams.errors import TruncatedError
 from ..streams.formats.transactions import Transaction, TransactionKey

@@ -11,8 +11,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import NamedTuple
 
 from ..errors import BKError, StreamMetadataError, StreamStateError
-from ..metadata.walking import gather_bounded
 from ..record_format import RecordFormat, Style
+from ..runtime.concurrency import gather_bounded
 from ..streams.errors import StreamEmptyError
 from ..streams.operations import Streams
 from ..streams.stream import Stream

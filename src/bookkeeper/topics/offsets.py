@@ -16,8 +16,8 @@ from ..errors import (
     StreamError,
     StreamNotFoundError,
 )
-from ..metadata.id_blocks import BLOCK_BITS
-from ..metadata.walking import gather_bounded
+from ..metadata.stores.id_blocks import BLOCK_BITS
+from ..runtime.concurrency import gather_bounded
 from ..streams.formats.segment import SegmentMetadata, Truncation
 from ..streams.operations import Streams
 from ..streams.reading.history import History

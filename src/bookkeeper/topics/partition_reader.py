@@ -36,8 +36,8 @@ from ..errors import (
     StreamNotFoundError,
     StreamStateError,
 )
-from ..metadata.walking import gather_bounded
 from ..runtime import TaskScope
+from ..runtime.concurrency import gather_bounded
 from ..streams.context import NamespaceContext
 from ..streams.dlsn import DLSN
 from ..streams.errors import CorruptEntryError

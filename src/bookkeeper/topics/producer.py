@@ -19,8 +19,8 @@ from typing import NamedTuple, Self
 from ..client.arguments import Payload, wrong_type
 from ..client.deprecated import HidesInternals
 from ..errors import BookKeeperError, IncorrectParameterError, StreamNotFoundError
-from ..metadata.walking import gather_bounded
 from ..runtime import TaskScope
+from ..runtime.concurrency import gather_bounded
 from ..runtime.shielding import shielded
 from ..streams.errors import RecordTooLargeError, SchemaError, StreamClosedError
 from ..streams.formats.keyed import KeyedRecord, encode_keyed

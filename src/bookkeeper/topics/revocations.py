@@ -10,9 +10,9 @@ import asyncio
 from contextlib import aclosing, suppress
 
 from ..errors import ServiceUnavailable
-from ..metadata.access_copies import AccessCopyRecords
-from ..metadata.backup_status import read_statuses
-from ..metadata.profile_list import StoredProfiles
+from ..metadata.cluster_state.access_copies import AccessCopyRecords
+from ..metadata.cluster_state.backup_status import read_statuses
+from ..metadata.cluster_state.profile_list import StoredProfiles
 from ..security.access import Role
 from ..streams.context import NamespaceContext
 

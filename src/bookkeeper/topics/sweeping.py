@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from ..metadata.records.store import RoleRefused
+from ..metadata.stores.records.store import RoleRefused
 from ..streams.operations import Streams
 from .catalog import Topics
 from .upgrade import lists_of

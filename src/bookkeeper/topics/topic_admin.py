@@ -12,7 +12,7 @@ from functools import partial
 
 from ..client.opening import Opening
 from ..errors import UnsafeOperationError
-from ..metadata.walking import gather_bounded
+from ..runtime.concurrency import gather_bounded
 from ..streams.operations import Streams
 from ..streams.reading.starts import Start
 from ..streams.retention.choice import OffloadedFiles, checked_choice

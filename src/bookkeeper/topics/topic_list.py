@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from ..errors import StreamMetadataError
-from ..metadata.format_level import UPGRADE_COMMAND
+from ..metadata.cluster_state.format_level import UPGRADE_COMMAND
 from ..metadata.transactions import TreeTransaction
 from ..record_format import RecordFormat, Style
 from ..streams.operations import Streams

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from ..errors import BookKeeperError, MetadataStoreError, StreamMetadataError, StreamNotFoundError
-from ..metadata.walking import gather_bounded
+from ..runtime.concurrency import gather_bounded
 from ..streams.operations import Streams
 from ..streams.space import REASONS, StreamSpace, measure
 from ..streams.stream import Stream

@@ -13,8 +13,8 @@ from bookkeeper.config import ServerConfiguration
 from bookkeeper.errors import IllegalOpError, LockHeld, ServiceUnavailable
 from bookkeeper.http_api.metrics.cluster import ClusterGauges
 from bookkeeper.http_api.metrics.exposition import Exposition, Windows
-from bookkeeper.metadata.records.underreplication import Lock
-from bookkeeper.metadata.restores import Hold, RestoreRecords
+from bookkeeper.metadata.cluster_state.restores import Hold, RestoreRecords
+from bookkeeper.metadata.stores.records.underreplication import Lock
 from bookkeeper.protocol.messages import AddRequest, ReadRequest, Status
 from bookkeeper.runtime import TaskScope
 from tests.support.cli import command, findings

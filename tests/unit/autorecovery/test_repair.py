@@ -6,7 +6,7 @@ from bookkeeper.autorecovery.blockers import Blockers
 from bookkeeper.autorecovery.priority import MAX_RANKED, Ranking, decode_tiers
 from bookkeeper.autorecovery.repair import repair_with
 from bookkeeper.config import ServerConfiguration
-from bookkeeper.metadata.bookie_records import BookieRecords
+from bookkeeper.metadata.cluster_state.bookie_records import BookieRecords
 from bookkeeper.protocol.messages import AddRequest, BatchReadRequest, ReadRequest
 from tests.support.fake_bookie import CLOSE
 from tests.unit.client.support import make_ledger

@@ -7,7 +7,7 @@ import pytest
 from bookkeeper.administration.backup import standby as backups
 from bookkeeper.autorecovery import standby
 from bookkeeper.autorecovery.daemon import run_autorecovery
-from bookkeeper.metadata.backup_status import BackupStatus, publish_status
+from bookkeeper.metadata.cluster_state.backup_status import BackupStatus, publish_status
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.runtime.tasks import first_completed
 from tests.support.bookie import bookie_config, running_bookie

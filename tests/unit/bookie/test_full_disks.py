@@ -20,7 +20,7 @@ from bookkeeper.config import ServerConfiguration
 from bookkeeper.doctor.checks.disks import disk_full
 from bookkeeper.doctor.snapshot import Snapshot
 from bookkeeper.errors import FatalBookieError
-from bookkeeper.metadata.bookie_records import BookieRecords
+from bookkeeper.metadata.cluster_state.bookie_records import BookieRecords
 from bookkeeper.protocol.messages import Status
 from bookkeeper.runtime import rocks
 from bookkeeper.runtime.real import RealRuntime

@@ -16,7 +16,7 @@ from bookkeeper.errors import ConfigurationError, FatalBookieError, InvalidCooki
 from bookkeeper.metadata import open_driver
 from bookkeeper.metadata.api import Mode
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
-from bookkeeper.metadata.records.bookies import Registration
+from bookkeeper.metadata.stores.records.bookies import Registration
 from bookkeeper.peers import open_peers
 from bookkeeper.protocol.messages import Status
 from bookkeeper.runtime import DiskUsage

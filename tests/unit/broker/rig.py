@@ -6,7 +6,7 @@ import inspect
 import logging
 
 from bookkeeper.broker.errors import Code
-from bookkeeper.metadata.format_level import mark_new_cluster
+from bookkeeper.metadata.cluster_state.format_level import mark_new_cluster
 from bookkeeper.simulation.workloads.broker.brokers import SimulatedBrokers
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord, encode_batch
 from bookkeeper.simulation.workloads.simulation import Simulation

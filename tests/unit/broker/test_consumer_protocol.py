@@ -10,7 +10,7 @@ import bookkeeper
 from bookkeeper.broker.errors import Code
 from bookkeeper.broker.groups.assignors import ASSIGNORS
 from bookkeeper.errors import UnsafeOperationError
-from bookkeeper.metadata.format_level import raise_format_level
+from bookkeeper.metadata.cluster_state.format_level import raise_format_level
 from bookkeeper.simulation.workloads.broker.members import Member
 from bookkeeper.simulation.workloads.broker.requests import join_group
 from bookkeeper.topics.group_members import Consumer

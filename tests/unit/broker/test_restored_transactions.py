@@ -10,9 +10,9 @@ from bookkeeper.administration.backup.export import write_backup
 from bookkeeper.administration.backup.files import verify
 from bookkeeper.administration.backup.restore import restore
 from bookkeeper.errors import StreamStateError
-from bookkeeper.metadata.formats.backup import BackupError, Header
-from bookkeeper.metadata.memory import MemoryDriver
-from bookkeeper.metadata.records.store import Table
+from bookkeeper.metadata.cluster_state.backup_file import BackupError, Header
+from bookkeeper.metadata.stores.memory import MemoryDriver
+from bookkeeper.metadata.stores.records.store import Table
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord
 from bookkeeper.simulation.workloads.streams.base import namespace_of
 from bookkeeper.streams.formats.binding import Binding, encode_binding

@@ -7,7 +7,7 @@ import pytest
 
 from bookkeeper import Codec, CorruptEntryError, MergingPolicy, SequenceId
 from bookkeeper.broker.encoding.batches import codec_of, compress
-from bookkeeper.metadata.format_level import raise_format_level
+from bookkeeper.metadata.cluster_state.format_level import raise_format_level
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord, decode_batches, encode_batch, encode_records
 from bookkeeper.streams.formats import kafka_batch
 from bookkeeper.streams.formats.columns import KeyedSpans, decode_columns, split_keyed

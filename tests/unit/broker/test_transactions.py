@@ -7,7 +7,7 @@ import pytest
 from bookkeeper import LATEST, MergingPolicy, Position, StreamPolicy
 from bookkeeper.broker.errors import Code
 from bookkeeper.errors import IncorrectParameterError, Unsupported
-from bookkeeper.metadata.records.store import Table
+from bookkeeper.metadata.stores.records.store import Table
 from bookkeeper.simulation.workloads.broker.client import KafkaRecord
 from bookkeeper.simulation.workloads.broker.transactional import TransactionalProducer
 from bookkeeper.streams import clock

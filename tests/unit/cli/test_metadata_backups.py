@@ -21,9 +21,9 @@ from bookkeeper.cli.app import app
 from bookkeeper.cli.session import driver_of
 from bookkeeper.http_api.metrics.cluster import ClusterGauges
 from bookkeeper.http_api.metrics.exposition import Exposition, Windows
-from bookkeeper.metadata.backup_status import BackupStatus, publish_status
-from bookkeeper.metadata.bookie_records import cluster_directory
-from bookkeeper.metadata.format_level import raise_format_level, read_format_level
+from bookkeeper.metadata.cluster_state.backup_status import BackupStatus, publish_status
+from bookkeeper.metadata.cluster_state.bookie_records import cluster_directory
+from bookkeeper.metadata.cluster_state.format_level import raise_format_level, read_format_level
 from bookkeeper.runtime import TaskScope
 from bookkeeper.runtime.disk.files import RealFiles
 from bookkeeper.runtime.real import RealRuntime

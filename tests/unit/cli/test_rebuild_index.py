@@ -12,7 +12,7 @@ from bookkeeper.bookie.repair import ledger_index
 from bookkeeper.bookie.storage.db_storage import DbLedgerStorage
 from bookkeeper.cli.settings import Sources
 from bookkeeper.metadata import LedgerMetadata
-from bookkeeper.metadata.bookie_records import BookieRecords
+from bookkeeper.metadata.cluster_state.bookie_records import BookieRecords
 from bookkeeper.protocol.digest import master_key
 from bookkeeper.runtime.real import RealRuntime
 from tests.unit.cli.test_shell_files import KEY, write_journal

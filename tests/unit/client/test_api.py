@@ -31,7 +31,7 @@ from bookkeeper.errors import (
     WrongLoopError,
     from_code,
 )
-from bookkeeper.metadata.memory import MemoryStore, StoreFaults
+from bookkeeper.metadata.stores.memory import MemoryStore, StoreFaults
 from bookkeeper.protocol.messages import AddRequest, ReadLacRequest, ReadRequest, Status
 from bookkeeper.types import DigestType, WriteFlag
 from tests.support.elsewhere import error_elsewhere

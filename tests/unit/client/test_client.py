@@ -36,7 +36,7 @@ from bookkeeper.errors import (
 )
 from bookkeeper.metadata import open_driver
 from bookkeeper.metadata.api import LedgerStore, Mode
-from bookkeeper.metadata.memory import MemoryDriver, MemoryStore, StoreFaults
+from bookkeeper.metadata.stores.memory import MemoryDriver, MemoryStore, StoreFaults
 from bookkeeper.metadata.walking import records
 from bookkeeper.protocol.messages import GetBookieInfoRequest, ReadRequest, Request, Status
 from bookkeeper.types import BookieId, DigestType, LedgerState, WriteFlag

@@ -18,8 +18,8 @@ from bookkeeper.errors import (
     StalePlanError,
     UnsafeOperationError,
 )
-from bookkeeper.metadata.formats.backup import BackupError
-from bookkeeper.metadata.memory import StoreFaults
+from bookkeeper.metadata.cluster_state.backup_file import BackupError
+from bookkeeper.metadata.stores.memory import StoreFaults
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.topics.catalog import Topics
 from tests.support.metadata_stores import ledger

@@ -5,7 +5,7 @@ import pytest
 import bookkeeper
 from bookkeeper.doctor.namespaces import streams
 from bookkeeper.errors import MetadataError
-from bookkeeper.metadata.records.store import RoleRefused
+from bookkeeper.metadata.stores.records.store import RoleRefused
 from bookkeeper.testing import EmbeddedCluster
 
 

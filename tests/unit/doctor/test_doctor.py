@@ -30,14 +30,14 @@ from bookkeeper.doctor.replicas import replicas_left
 from bookkeeper.doctor.snapshot import EXAMPLES, LedgerStats, LedgerTally, Probe, Snapshot, Thresholds
 from bookkeeper.errors import CorruptMetadata
 from bookkeeper.metadata.api import Versioned
-from bookkeeper.metadata.backup_status import BackupStatus, BackupSummary
-from bookkeeper.metadata.bookie_records import DiskReport, SlowReport
-from bookkeeper.metadata.ca_status import CaStatus
+from bookkeeper.metadata.cluster_state.backup_status import BackupStatus, BackupSummary
+from bookkeeper.metadata.cluster_state.bookie_records import DiskReport, SlowReport
+from bookkeeper.metadata.cluster_state.ca_status import CaStatus
+from bookkeeper.metadata.cluster_state.profile_list import Issued, ProfileList
+from bookkeeper.metadata.cluster_state.rebalance_status import RebalanceStatus
+from bookkeeper.metadata.cluster_state.restores import Hold, HoldStatus
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.metadata.members import Members
-from bookkeeper.metadata.profile_list import Issued, ProfileList
-from bookkeeper.metadata.rebalance_status import RebalanceStatus
-from bookkeeper.metadata.restores import Hold, HoldStatus
 from bookkeeper.metadata.space import Space
 from bookkeeper.quorum.distribution import Distribution, quorum_coverage
 from bookkeeper.runtime.real import RealRuntime

@@ -9,7 +9,7 @@ from bookkeeper.autorecovery.rebalancing.inventory import read_inventory
 from bookkeeper.client.placement.groups import BookieGroups
 from bookkeeper.client.placement.mapping import assign
 from bookkeeper.doctor.inspection import inspect_cluster
-from bookkeeper.metadata.formats.backup import BackupWriter, Ledger
+from bookkeeper.metadata.cluster_state.backup_file import BackupWriter, Ledger
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.metadata.scan import StoredLedger
 from tests.support.fake_bookie import fake_cluster

@@ -17,7 +17,7 @@ from bookkeeper.autorecovery import daemon
 from bookkeeper.broker import Broker, BrokerConfiguration
 from bookkeeper.broker.metrics import serve_metrics
 from bookkeeper.errors import ConfigurationError
-from bookkeeper.metadata.backup_status import BackupStatus, publish_status
+from bookkeeper.metadata.cluster_state.backup_status import BackupStatus, publish_status
 from bookkeeper.runtime.ports import free_port
 from tests.support.bookie import bookie_config
 from tests.support.monitored import ONE_COPY, TWO_COPIES, fetch, findings, view

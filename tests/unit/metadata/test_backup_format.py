@@ -2,7 +2,7 @@
 
 import pytest
 
-from bookkeeper.metadata.formats.backup import BackupError, Header, parse_backup
+from bookkeeper.metadata.cluster_state.backup_file import BackupError, Header, parse_backup
 
 
 def test_a_long_damaged_list_yields_one_error():

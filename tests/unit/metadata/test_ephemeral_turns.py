@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from bookkeeper.metadata.memory import MemoryDriver, MemoryStore, StoreFaults
+from bookkeeper.metadata.stores.memory import MemoryDriver, MemoryStore, StoreFaults
 from bookkeeper.runtime.real import RealRuntime
 from tests.support.waiting import until
 

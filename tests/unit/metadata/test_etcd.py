@@ -27,12 +27,12 @@ from bookkeeper.errors import (
 )
 from bookkeeper.metadata import open_driver
 from bookkeeper.metadata.api import SessionEvent
-from bookkeeper.metadata.etcd.commit import cover
-from bookkeeper.metadata.etcd.keys import single
-from bookkeeper.metadata.etcd.messages import TXN
+from bookkeeper.metadata.cluster_state.restores import RestoreRecords
 from bookkeeper.metadata.members import Members
-from bookkeeper.metadata.records import underreplication
-from bookkeeper.metadata.restores import RestoreRecords
+from bookkeeper.metadata.stores.etcd.commit import cover
+from bookkeeper.metadata.stores.etcd.keys import single
+from bookkeeper.metadata.stores.etcd.messages import TXN
+from bookkeeper.metadata.stores.records import underreplication
 from bookkeeper.metadata.tree import Check, Create, Delete
 from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.runtime.real import RealRuntime

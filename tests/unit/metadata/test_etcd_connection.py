@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager
 import pytest
 
 from bookkeeper.errors import ServiceUnavailable
-from bookkeeper.metadata.etcd.connection import Connection
-from bookkeeper.metadata.etcd.messages import TXN
+from bookkeeper.metadata.stores.etcd.connection import Connection
+from bookkeeper.metadata.stores.etcd.messages import TXN
 from bookkeeper.runtime.real import RealRuntime
 from tests.support.certificates import Pki
 from tests.support.waiting import LONG_SECONDS, until

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from bookkeeper.metadata.etcd.following import NAME_PREFIX, Follower
-from bookkeeper.metadata.etcd.messages import MEMBER_LIST
+from bookkeeper.metadata.stores.etcd.following import NAME_PREFIX, Follower
+from bookkeeper.metadata.stores.etcd.messages import MEMBER_LIST
 from bookkeeper.runtime.real import RealRuntime
 
 

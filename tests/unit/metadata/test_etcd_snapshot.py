@@ -1,8 +1,8 @@
 """The read set of an etcd transaction, without a server."""
 
-from bookkeeper.metadata.etcd.keys import Keys
-from bookkeeper.metadata.etcd.transaction import Scan, Snapshot, SnapshotTransaction, Value
-from bookkeeper.metadata.records.store import Table
+from bookkeeper.metadata.stores.etcd.keys import Keys
+from bookkeeper.metadata.stores.etcd.transaction import Scan, Snapshot, SnapshotTransaction, Value
+from bookkeeper.metadata.stores.records.store import Table
 
 
 def test_a_listing_without_leases_keeps_the_lease_of_an_earlier_read():

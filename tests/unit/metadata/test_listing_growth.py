@@ -4,8 +4,8 @@ from bisect import bisect_left
 
 import pytest
 
-from bookkeeper.metadata.etcd.messages import TXN
-from bookkeeper.metadata.records.store import Table
+from bookkeeper.metadata.stores.etcd.messages import TXN
+from bookkeeper.metadata.stores.records.store import Table
 from tests.support.etcd import connection_of
 
 from .test_etcd import listed, store  # noqa: F401

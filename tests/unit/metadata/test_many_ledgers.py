@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from bookkeeper.metadata.records.store import SCAN_LIMIT
-from bookkeeper.metadata.sqlite import SqliteDriver
+from bookkeeper.metadata.stores.records.store import SCAN_LIMIT
+from bookkeeper.metadata.stores.sqlite.driver import SqliteDriver
+from bookkeeper.metadata.stores.zookeeper.paths import LEGACY_TREE, LONG_TREE, SHORT_TREE, Tree
 from bookkeeper.metadata.uri import parse_service_uri
-from bookkeeper.metadata.zookeeper.paths import LEGACY_TREE, LONG_TREE, SHORT_TREE, Tree
 from bookkeeper.runtime.real import RealRuntime
 
 MILLION = 1_000_000

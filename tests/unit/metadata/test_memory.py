@@ -11,8 +11,8 @@ from bookkeeper.errors import LedgerExists, MetadataError, ServiceUnavailable, S
 from bookkeeper.metadata import update_ledger
 from bookkeeper.metadata.api import BookieServiceInfo, Mode, Versioned
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
-from bookkeeper.metadata.memory import MemoryDriver, MemoryStore, StoreFaults
-from bookkeeper.metadata.records.store import PERMANENT, Table, Transaction
+from bookkeeper.metadata.stores.memory import MemoryDriver, MemoryStore, StoreFaults
+from bookkeeper.metadata.stores.records.store import PERMANENT, Table, Transaction
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.types import BookieId, LedgerState
 from tests.support.metadata_stores import ledger

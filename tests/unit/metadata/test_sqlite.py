@@ -25,9 +25,9 @@ from bookkeeper.errors import (
     SessionLost,
 )
 from bookkeeper.metadata.api import BookieServiceInfo, Endpoint, LedgerLayout, Mode
-from bookkeeper.metadata.records.store import Table, Transaction
-from bookkeeper.metadata.sqlite import MAX_BATCH, SqliteDriver, SqliteStore
-from bookkeeper.metadata.sqlite_file import LARGEST_RECORD, Call, SqliteFile
+from bookkeeper.metadata.stores.records.store import Table, Transaction
+from bookkeeper.metadata.stores.sqlite.driver import MAX_BATCH, SqliteDriver, SqliteStore
+from bookkeeper.metadata.stores.sqlite.file import LARGEST_RECORD, Call, SqliteFile
 from bookkeeper.metadata.uri import parse_service_uri
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.types import BookieId
@@ -153,9 +153,9 @@ async def test_watches_survive_a_pruned_change_log(drivers: Drivers) -> None:
 
 
 async def test_old_changes_are_pruned(drivers: Drivers, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("bookkeeper.metadata.sqlite_file.KEEP_CHANGES", 10)
-    monkeypatch.setattr("bookkeeper.metadata.sqlite_file.KEEP_CHANGES_MS", -1)
-    monkeypatch.setattr("bookkeeper.metadata.sqlite_file.PRUNE_EVERY", 20)
+    monkeypatch.setattr("bookkeeper.metadata.stores.sqlite.file.KEEP_CHANGES", 10)
+    monkeypatch.setattr("bookkeeper.metadata.stores.sqlite.file.KEEP_CHANGES_MS", -1)
+    monkeypatch.setattr("bookkeeper.metadata.stores.sqlite.file.PRUNE_EVERY", 20)
     p = await drivers.open()
     for ledger_id in range(50):
         await p.ledgers.create(ledger_id, ledger(ledger_id))
@@ -396,7 +396,7 @@ async def test_a_record_larger_than_the_store_takes_is_refused(
     drivers: Drivers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """SEC-49."""
-    monkeypatch.setattr("bookkeeper.metadata.sqlite_file.LARGEST_RECORD", 100_000)
+    monkeypatch.setattr("bookkeeper.metadata.stores.sqlite.file.LARGEST_RECORD", 100_000)
     p = await drivers.open()
     with pytest.raises(RecordTooLarge, match="100000"):
         await p.ledgers.create(1, replace(ledger(1), custom_metadata={"key": bytes(100_000)}))
@@ -443,7 +443,7 @@ def sessions(tmp_path: Path) -> Iterator[Sessions]:
 
 def test_idle_clients_look_at_one_lock_each(sessions: Sessions, monkeypatch: pytest.MonkeyPatch) -> None:
     looked: list[str] = []
-    monkeypatch.setattr("bookkeeper.metadata.sqlite_file._is_unlocked", lambda path: bool(looked.append(path)))
+    monkeypatch.setattr("bookkeeper.metadata.stores.sqlite.file._is_unlocked", lambda path: bool(looked.append(path)))
     for file in sessions.files:
         file.poll()
     assert len(looked) == len(set(looked)) == 30

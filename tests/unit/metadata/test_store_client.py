@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 import pytest
 
 from bookkeeper.errors import RecordChanged, ServiceUnavailable
-from bookkeeper.metadata.records.store import Transaction
+from bookkeeper.metadata.stores.records.store import Transaction
 from bookkeeper.metadata.tree import Create, Write
 from tests.support.metadata_stores import FACTORIES, _record_store
 

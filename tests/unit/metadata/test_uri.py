@@ -9,8 +9,8 @@ import pytest
 from bookkeeper.config import ClientConfiguration, ServerConfiguration
 from bookkeeper.errors import ConfigurationError
 from bookkeeper.metadata import configured_service_uri, open_driver
-from bookkeeper.metadata.memory import MemoryDriver
-from bookkeeper.metadata.sqlite import SqliteDriver
+from bookkeeper.metadata.stores.memory import MemoryDriver
+from bookkeeper.metadata.stores.sqlite.driver import SqliteDriver
 from bookkeeper.metadata.uri import parse_service_uri
 from bookkeeper.runtime.real import RealRuntime
 
@@ -120,7 +120,7 @@ def test_an_address_without_a_driver_is_a_configuration_error(uri: str) -> None:
 
 
 def test_a_missing_library_is_named_with_the_command_that_installs_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in [name for name in sys.modules if name.startswith("bookkeeper.metadata.zookeeper")]:
+    for name in [name for name in sys.modules if name.startswith("bookkeeper.metadata.stores.zookeeper")]:
         monkeypatch.delitem(sys.modules, name)
     for name in [name for name in sys.modules if name.partition(".")[0] == "kazoo"]:
         monkeypatch.delitem(sys.modules, name)

@@ -11,7 +11,7 @@ from bookkeeper.broker import BrokerConfiguration
 from bookkeeper.config import ClientConfiguration, ServerConfiguration
 from bookkeeper.errors import ConfigurationError
 from bookkeeper.metadata import open_driver
-from bookkeeper.metadata.ca_status import CaStatus, read_ca_statuses, request_exclusive
+from bookkeeper.metadata.cluster_state.ca_status import CaStatus, read_ca_statuses, request_exclusive
 from bookkeeper.node import certificates
 from bookkeeper.node.certificates import NodeCertificates
 from bookkeeper.node.secure_defaults import advertised_names, secure_settings

@@ -12,9 +12,9 @@ import pytest
 
 from bookkeeper.errors import ServiceUnavailable
 from bookkeeper.metadata import open_driver
-from bookkeeper.metadata.bookie_records import cluster_directory
+from bookkeeper.metadata.cluster_state.bookie_records import cluster_directory
+from bookkeeper.metadata.cluster_state.profile_list import FORMAT, Issued, ProfileList, StoredProfiles
 from bookkeeper.metadata.members import HasNodes
-from bookkeeper.metadata.profile_list import FORMAT, Issued, ProfileList, StoredProfiles
 from bookkeeper.node import profiles, revocations
 from bookkeeper.node.gateway import server
 from bookkeeper.node.revocations import Revocations

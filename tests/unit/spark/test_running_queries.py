@@ -8,7 +8,7 @@ from pyspark.sql.streaming.datasource import ReadMaxRows
 
 from bookkeeper import Codec, CompactionPolicy, MergingPolicy, StreamPolicy
 from bookkeeper.errors import ServiceUnavailable
-from bookkeeper.metadata.records.store import RoleRefused
+from bookkeeper.metadata.stores.records.store import RoleRefused
 from bookkeeper.spark.errors import OptionError, SourceChangedError, StreamLossError
 from bookkeeper.spark.source import BookKeeperDataSource
 from bookkeeper.spark.streaming.offsets import Offset

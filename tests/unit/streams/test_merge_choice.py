@@ -7,7 +7,7 @@ import pytest
 
 from bookkeeper import CompactionPolicy, MergingPolicy, RetentionMode, RetentionPolicy
 from bookkeeper.errors import ConfigurationError
-from bookkeeper.metadata.id_blocks import BLOCK_BITS
+from bookkeeper.metadata.stores.id_blocks import BLOCK_BITS
 from bookkeeper.streams.errors import SegmentFormatError
 from bookkeeper.streams.formats.blocks import RECORD_OVERHEAD
 from bookkeeper.streams.formats.members import Member

@@ -7,7 +7,7 @@ import pytest
 
 from bookkeeper import ArchiveError, OffloadedFiles, Position, RetentionMode, RetentionPolicy, TruncatedError
 from bookkeeper.errors import ConfigurationError, NotFoundError, StreamConflictError, UnsafeOperationError, Unsupported
-from bookkeeper.metadata.etcd.messages import TXN
+from bookkeeper.metadata.stores.etcd.messages import TXN
 from bookkeeper.node.gateway.writer_rules import WriterRules
 from bookkeeper.streams.archive.location import Location
 from bookkeeper.streams.offloaded_files import StreamFiles

@@ -7,8 +7,8 @@ import pytest
 from bookkeeper import Namespace, Orphans, open_namespace
 from bookkeeper.doctor.namespaces import orphans as doctor
 from bookkeeper.errors import IncorrectParameterError, NotEnoughBookiesError, NotOwnerError
-from bookkeeper.metadata.orphan_counts import read_counts
-from bookkeeper.metadata.restores import Hold, RestoreRecords
+from bookkeeper.metadata.cluster_state.orphan_counts import read_counts
+from bookkeeper.metadata.cluster_state.restores import Hold, RestoreRecords
 from bookkeeper.streams.names.allocation import LedgerAllocator
 from bookkeeper.streams.segments.intents import Intent, RecordedLedgers
 from bookkeeper.streams.segments.ledgers import Replication, StreamLedgers

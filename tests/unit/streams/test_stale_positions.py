@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from bookkeeper import EARLIEST, LATEST, Position, StalePositionError, TruncatedError
-from bookkeeper.metadata.records.store import PERMANENT, Table
+from bookkeeper.metadata.stores.records.store import PERMANENT, Table
 from bookkeeper.metadata.tree import Create, Delete
 from bookkeeper.streams.dlsn import position_text
 from bookkeeper.streams.formats.segment import TAGGED, encode_segment

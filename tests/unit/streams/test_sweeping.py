@@ -6,8 +6,8 @@ import pytest
 
 from bookkeeper import Codec, EpochConflictError, PublishKey, StalePositionError, StreamPolicy
 from bookkeeper.errors import IncorrectParameterError, ServiceUnavailable, StreamConflictError
-from bookkeeper.metadata.format_level import mark_new_cluster
-from bookkeeper.metadata.identity import RESTORING
+from bookkeeper.metadata.cluster_state.format_level import mark_new_cluster
+from bookkeeper.metadata.stores.identity import RESTORING
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.errors import StagingLostError
 from bookkeeper.streams.maintenance import maintain

@@ -15,11 +15,11 @@ from collections.abc import Callable, Iterable
 from contextlib import aclosing, suppress
 
 from ...errors import BookKeeperError, CorruptMetadata, text_of
-from ...metadata.access_copies import AccessCopyRecords, CopyStatus
 from ...metadata.api import MetadataDriver
-from ...metadata.bookie_records import directory_of
-from ...metadata.formats.backup import BackupError
-from ...metadata.restores import RestoreRecords
+from ...metadata.cluster_state.access_copies import AccessCopyRecords, CopyStatus
+from ...metadata.cluster_state.backup_file import BackupError
+from ...metadata.cluster_state.bookie_records import directory_of
+from ...metadata.cluster_state.restores import RestoreRecords
 from ...metadata.tree import EphemeralNode, Node
 from ...restoring.access_copy import ACCESS_COPY_FORMAT, AccessCopy, CopiedList, newest_lists
 from ...restoring.baseline import block_of

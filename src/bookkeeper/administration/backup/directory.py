@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from ...metadata.formats.backup import BackupError
+from ...metadata.cluster_state.backup_file import BackupError
 from ...runtime import File, Files, Runtime, Workers
 from .files import BackupInfo, naming, read_header, verify
 from .rotation import PARTIAL, PUBLISHED, SERIES, Entry, expired, newest_first

@@ -22,23 +22,14 @@ from ...errors import (
     ServiceUnavailable,
 )
 from ...metadata.api import MetadataDriver
-from ...metadata.bookie_records import BookieRecords, cluster_directory
-from ...metadata.format_level import read_format_level
+from ...metadata.cluster_state.backup_file import BackupWriter, Cluster, Cookie, Header, Ledger, Line, Mark, TreeNode
+from ...metadata.cluster_state.bookie_records import BookieRecords, cluster_directory
+from ...metadata.cluster_state.format_level import read_format_level
+from ...metadata.cluster_state.profile_list import StoredProfiles
+from ...metadata.cluster_state.restores import RestoreRecords
 from ...metadata.formats import ledger as ledger_format
-from ...metadata.formats.backup import (
-    BackupWriter,
-    Cluster,
-    Cookie,
-    Header,
-    Ledger,
-    Line,
-    Mark,
-    TreeNode,
-)
-from ...metadata.profile_list import StoredProfiles
-from ...metadata.restores import RestoreRecords
 from ...metadata.scan import StoredLedger
-from ...metadata.walking import AT_ONCE, concurrently
+from ...runtime.concurrency import AT_ONCE, concurrently
 from ...streams.names.paths import IDENTIFIER
 from ..progress import Progress, ProgressCallback, ignore
 from .namespaces import read_namespace

@@ -21,7 +21,17 @@ from typing import BinaryIO
 
 from ...client.arguments import wrong_type
 from ...errors import StreamMetadataError
-from ...metadata.formats.backup import BackupError, Cluster, Cookie, End, Header, Ledger, Line, TreeNode, parse_backup
+from ...metadata.cluster_state.backup_file import (
+    BackupError,
+    Cluster,
+    Cookie,
+    End,
+    Header,
+    Ledger,
+    Line,
+    TreeNode,
+    parse_backup,
+)
 from ...runtime import Runtime
 from ...streams.names.paths import IDENTIFIER
 from ...topics.topic import OFFSETS_TOPIC

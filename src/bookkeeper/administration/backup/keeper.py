@@ -28,10 +28,16 @@ from ...config import ServerConfiguration
 from ...errors import BookKeeperError, text_of
 from ...metadata import open_driver
 from ...metadata.api import MetadataDriver, Mode
-from ...metadata.backup_status import BackupStatus, publish_status, read_statuses, remove_status, request_path
-from ...metadata.formats.backup import BackupError, Header
-from ...metadata.records.store import StoreRefused
-from ...metadata.restores import RestoreRecords
+from ...metadata.cluster_state.backup_file import BackupError, Header
+from ...metadata.cluster_state.backup_status import (
+    BackupStatus,
+    publish_status,
+    read_statuses,
+    remove_status,
+    request_path,
+)
+from ...metadata.cluster_state.restores import RestoreRecords
+from ...metadata.stores.records.store import StoreRefused
 from ...metadata.tree import Node
 from ...runtime import NO_SPACE, Runtime, TaskScope, guarded
 from ...runtime.waiting.backoff import Backoff, Pauses

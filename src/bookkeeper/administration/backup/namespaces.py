@@ -26,10 +26,10 @@ from itertools import count, groupby
 from urllib.parse import unquote
 
 from ...errors import RecordExists, ServiceUnavailable, StreamMetadataError
-from ...metadata.formats.backup import BackupError, TreeNode
+from ...metadata.cluster_state.backup_file import BackupError, TreeNode
 from ...metadata.tree import Node, RecordTree, parent_of
 from ...metadata.uri import parse_service_uri
-from ...metadata.walking import AT_ONCE, concurrently, gather_bounded
+from ...runtime.concurrency import AT_ONCE, concurrently, gather_bounded
 from ...streams.formats.binding import HEAD, Binding, decode_binding
 from ...streams.names.discovery import find_namespaces, is_bound, is_stream_root, list_children
 from ...streams.names.federation import PARTS

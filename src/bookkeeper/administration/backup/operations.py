@@ -12,11 +12,11 @@ from pathlib import Path
 from ...client.arguments import wrong_type
 from ...client.client import BookKeeper, connect
 from ...errors import MetadataError, NotInitialized, StalePlanError, StreamError, UnsafeOperationError
-from ...metadata.bookie_records import directory_of
-from ...metadata.format_level import read_format_level
-from ...metadata.formats.backup import Header
-from ...metadata.identity import RESTORING
-from ...metadata.restores import RestoreRecords
+from ...metadata.cluster_state.backup_file import Header
+from ...metadata.cluster_state.bookie_records import directory_of
+from ...metadata.cluster_state.format_level import read_format_level
+from ...metadata.cluster_state.restores import RestoreRecords
+from ...metadata.stores.identity import RESTORING
 from ...metadata.uri import parse_service_uri
 from ...restoring.expiring import Expiring, find_expiring
 from ...restoring.report import RollForwardReport

@@ -16,17 +16,17 @@ from typing import Any, BinaryIO
 from ...client.placement.mapping import update_record
 from ...errors import AlreadyDisabled, AlreadyEnabled, CookieExists, MetadataError
 from ...metadata.api import MetadataDriver
-from ...metadata.bookie_records import BookieRecords, directory_of
-from ...metadata.format_level import raise_format_level
-from ...metadata.formats.backup import BackupError, Cluster, Cookie, End, Ledger, Line, Mark, TreeNode
-from ...metadata.identity import RESTORING
-from ...metadata.profile_list import StoredProfiles
-from ...metadata.restores import Hold, RestoreRecords
-from ...metadata.roll_forward import ACCESS, BASELINE, FOUND, RollForwardState
-from ...metadata.walking import AT_ONCE, concurrently
+from ...metadata.cluster_state.backup_file import BackupError, Cluster, Cookie, End, Ledger, Line, Mark, TreeNode
+from ...metadata.cluster_state.bookie_records import BookieRecords, directory_of
+from ...metadata.cluster_state.format_level import raise_format_level
+from ...metadata.cluster_state.profile_list import StoredProfiles
+from ...metadata.cluster_state.restores import Hold, RestoreRecords
+from ...metadata.cluster_state.roll_forward import ACCESS, BASELINE, FOUND, RollForwardState
+from ...metadata.stores.identity import RESTORING
 from ...restoring.access_copy import ACCESS_COPY_FORMAT, AccessCopy
 from ...restoring.baseline import BASELINE_FORMAT, summarise
 from ...runtime import Runtime
+from ...runtime.concurrency import AT_ONCE, concurrently
 from ...streams.names.discovery import is_bound
 from ...types import parse_bookie_id
 from ..progress import Progress, ProgressCallback, ignore

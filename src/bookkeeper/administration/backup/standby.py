@@ -14,7 +14,7 @@ import logging
 from ...config import ServerConfiguration
 from ...errors import BookKeeperError, text_of
 from ...metadata.api import MetadataDriver
-from ...metadata.backup_status import read_statuses
+from ...metadata.cluster_state.backup_status import read_statuses
 from ...metadata.uri import configured_service_uri
 from ...runtime import Runtime
 from .directory import newest_backup_ms

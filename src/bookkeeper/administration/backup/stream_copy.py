@@ -14,9 +14,9 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 
 from ...errors import BookKeeperError
-from ...metadata.formats.backup import BackupError
+from ...metadata.cluster_state.backup_file import BackupError
 from ...metadata.tree import Node, RecordTree
-from ...metadata.walking import AT_ONCE, gather_bounded
+from ...runtime.concurrency import AT_ONCE, gather_bounded
 from ...streams.formats.segment import Truncation, decode_segment
 from ...streams.names.pages import is_page
 from ...streams.names.paths import COMPLETED, RENAMING, SIDE_RECORDS, LogPaths

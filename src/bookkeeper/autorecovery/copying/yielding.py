@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from ...metadata.api import MetadataDriver
-from ...metadata.bookie_records import BookieRecords
+from ...metadata.cluster_state.bookie_records import BookieRecords
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...runtime import Runtime
 from ...types import BookieId

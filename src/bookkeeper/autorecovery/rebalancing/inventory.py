@@ -18,7 +18,7 @@ from ...client.placement.usage import capacities, outlined_size, replica_sizes, 
 from ...config import ClientConfiguration
 from ...errors import CorruptMetadata, NoSuchBookie
 from ...metadata.api import BookieServiceInfo, MetadataDriver, Mode
-from ...metadata.bookie_records import BookieRecords
+from ...metadata.cluster_state.bookie_records import BookieRecords
 from ...metadata.formats.ledger import Outline
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...types import BookieId, LedgerState, Quorums

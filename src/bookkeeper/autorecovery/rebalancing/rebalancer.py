@@ -18,8 +18,8 @@ from ...client.placement.resolver import SCRIPT
 from ...config import ClientConfiguration, ServerConfiguration
 from ...errors import BKError, BookieNotFoundError, BookKeeperError, IllegalOpError, MetadataError, ReadError
 from ...metadata.api import MetadataDriver
-from ...metadata.rebalance_status import RebalanceStatus, status_path
-from ...metadata.restores import RestoreRecords
+from ...metadata.cluster_state.rebalance_status import RebalanceStatus, status_path
+from ...metadata.cluster_state.restores import RestoreRecords
 from ...metadata.tree import EphemeralNode
 from ...runtime import TaskScope, guarded
 from ...types import BookieId

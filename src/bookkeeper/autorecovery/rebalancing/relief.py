@@ -23,7 +23,7 @@ from ...client.placement.resolver import make_resolver
 from ...config import ServerConfiguration
 from ...errors import BookKeeperError
 from ...metadata.api import MetadataDriver, Mode
-from ...metadata.rebalance_status import read_status, status_path
+from ...metadata.cluster_state.rebalance_status import read_status, status_path
 from ...runtime import TaskScope, guarded
 from ...types import BookieId
 from ..space import Space

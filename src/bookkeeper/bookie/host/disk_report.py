@@ -12,7 +12,7 @@ from collections import Counter
 
 from ...errors import MetadataError
 from ...metadata.api import MetadataDriver
-from ...metadata.bookie_records import BookieRecords, DiskReport
+from ...metadata.cluster_state.bookie_records import BookieRecords, DiskReport
 from ...runtime import Files, Runtime
 from ...types import BookieId
 from ..file_names import JOURNAL_RESERVE, JOURNAL_SUFFIX, RESERVED_SPACE, current, log_ids

@@ -25,7 +25,7 @@ from collections.abc import Callable
 
 from ...errors import MetadataError, RecordRefused, ServiceUnavailable
 from ...metadata.api import MetadataDriver
-from ...metadata.bookie_records import BookieRecords, Generation
+from ...metadata.cluster_state.bookie_records import BookieRecords, Generation
 from ...runtime import Runtime
 from ...types import BookieId
 from .directories import Directories

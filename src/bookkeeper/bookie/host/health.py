@@ -9,7 +9,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field, fields
 
 from ...metadata.api import MetadataDriver
-from ...metadata.session_record import read_session_records
+from ...metadata.cluster_state.session_record import read_session_records
 from ...record_format import RecordFormat
 from ...types import BookieId
 

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from ...errors import MetadataError
-from ...metadata.bookie_records import BookieRecords
+from ...metadata.cluster_state.bookie_records import BookieRecords
 from ...runtime import Files
 from ...runtime.waiting.backoff import Backoff, Pauses
 from ...types import BookieId

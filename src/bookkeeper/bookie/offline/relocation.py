@@ -12,7 +12,7 @@ from posixpath import basename, dirname
 from ...config import ServerConfiguration
 from ...errors import ConfigurationError, InvalidCookieError
 from ...metadata.api import MetadataDriver, Versioned
-from ...metadata.bookie_records import BookieRecords
+from ...metadata.cluster_state.bookie_records import BookieRecords
 from ...metadata.formats.cookie import Cookie, parse_cookie
 from ...runtime import Files, Runtime
 from ...types import BookieId

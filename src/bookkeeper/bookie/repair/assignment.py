@@ -10,8 +10,8 @@ from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from itertools import chain
 
+from ...metadata.cluster_state.lost_entries import lost_entries
 from ...metadata.ledger_metadata import LedgerMetadata
-from ...metadata.lost_entries import lost_entries
 from ...quorum.distribution import Distribution
 from ...types import BookieId
 

@@ -14,8 +14,8 @@ from contextlib import AsyncExitStack, aclosing
 from ...config import ServerConfiguration
 from ...errors import BookKeeperError, CorruptMetadata, MetadataError, NoSuchLedger
 from ...metadata.api import UnderreplicatedLedger
-from ...metadata.bookie_records import BookieRecords
-from ...metadata.restores import RestoreRecords
+from ...metadata.cluster_state.bookie_records import BookieRecords
+from ...metadata.cluster_state.restores import RestoreRecords
 from ...runtime import Runtime, guarded
 from ...runtime.waiting.backoff import Backoff
 from ..parts import Parts

@@ -31,7 +31,7 @@ from ...errors import (
     ReadError,
 )
 from ...metadata.api import LedgerStore, MetadataDriver
-from ...metadata.bookie_records import BookieRecords
+from ...metadata.cluster_state.bookie_records import BookieRecords
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...runtime import NO_SPACE, Runtime
 from ...types import BookieId

@@ -21,8 +21,8 @@ from typing import NamedTuple
 
 from ...errors import CorruptMetadata, CorruptStorageError, NoLedgerError, NoSuchLedger
 from ...metadata.api import MetadataDriver, Versioned
+from ...metadata.cluster_state.lost_entries import lost_entries, with_lost_entries
 from ...metadata.ledger_metadata import LedgerMetadata
-from ...metadata.lost_entries import lost_entries, with_lost_entries
 from ...metadata.update import update_ledger
 from ...runtime import Runtime, Workers
 from ...types import BookieId

@@ -17,7 +17,7 @@ from contextlib import aclosing
 from ...config import ServerConfiguration
 from ...errors import MetadataError
 from ...metadata.api import MetadataDriver, Mode
-from ...metadata.bookie_records import BookieRecords
+from ...metadata.cluster_state.bookie_records import BookieRecords
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...metadata.walking import records
 from ...quorum.distribution import quorum_coverage, schedule_of

@@ -21,11 +21,12 @@ from itertools import islice
 
 from ...errors import BookKeeperError, CorruptMetadata, CorruptStorageError, LimboError, NoSuchLedger
 from ...metadata.api import Versioned
+from ...metadata.cluster_state.lost_entries import lost_entries
+from ...metadata.cluster_state.restores import RestoreRecords
 from ...metadata.ledger_metadata import LedgerMetadata
-from ...metadata.lost_entries import lost_entries
-from ...metadata.restores import RestoreRecords
-from ...metadata.walking import concurrently, records
+from ...metadata.walking import records
 from ...runtime import Runtime, TaskScope, guarded
+from ...runtime.concurrency import concurrently
 from ...runtime.steps import LoopShare
 from ...types import BookieId
 from ..parts import Parts

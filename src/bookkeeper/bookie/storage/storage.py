@@ -26,7 +26,7 @@ from typing import TypeVar
 from ...config import ServerConfiguration
 from ...errors import NoLedgerError
 from ...metadata.api import MetadataDriver
-from ...metadata.restores import RestoreRecords
+from ...metadata.cluster_state.restores import RestoreRecords
 from ...protocol.batches import AddBatch
 from ...protocol.stripe import EVERY_ENTRY, Stripe
 from ...runtime import Piece, Runtime

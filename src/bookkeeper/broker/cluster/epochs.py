@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from ... import Namespace
 from ...errors import MetadataError, StreamMetadataError
-from ...metadata.id_blocks import LAST_INITIAL_BLOCK
+from ...metadata.stores.id_blocks import LAST_INITIAL_BLOCK
 from ...metadata.transactions import TreeTransaction
 from ...record_format import RecordFormat
 from ...runtime.tasks import first_completed

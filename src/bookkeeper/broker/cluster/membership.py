@@ -20,8 +20,8 @@ from typing import NamedTuple
 
 from ... import Namespace
 from ...errors import BookKeeperError, MetadataError, StreamMetadataError
-from ...metadata.format_level import format_level_path
-from ...metadata.id_blocks import LAST_INITIAL_BLOCK
+from ...metadata.cluster_state.format_level import format_level_path
+from ...metadata.stores.id_blocks import LAST_INITIAL_BLOCK
 from ...metadata.transactions import MAX_ATTEMPTS, TreeTransaction, transact
 from ...metadata.tree import EphemeralNode
 from ...metadata.tree import Node as Record

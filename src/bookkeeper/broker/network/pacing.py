@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TypeVar
 
-from ...metadata.walking import gather_bounded
+from ...runtime.concurrency import gather_bounded
 
 T = TypeVar("T")
 R = TypeVar("R")

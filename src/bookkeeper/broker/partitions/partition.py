@@ -18,8 +18,8 @@ from dataclasses import dataclass, field
 
 from ... import Namespace
 from ...errors import BookKeeperError, StreamNotFoundError
-from ...metadata.walking import gather_bounded
 from ...runtime import Runtime, TaskScope
+from ...runtime.concurrency import gather_bounded
 from ...runtime.steps import one_by_one
 from ...runtime.tasks import first_completed
 from ...streams.formats.segment import PRODUCER_STATE

@@ -14,8 +14,8 @@ from functools import partial
 
 from ... import RetentionPolicy
 from ...errors import BookKeeperError
-from ...metadata.walking import gather_bounded
 from ...runtime import TaskScope
+from ...runtime.concurrency import gather_bounded
 from ...topics.archive_checks import respond_to_checks
 from ...topics.partition_maintenance import PartitionMaintenance
 from ...topics.topic import Topic

@@ -22,8 +22,8 @@ from ...client.entry import LedgerEntry
 from ...client.reader import LedgerReader
 from ...client.writer import LedgerWriter
 from ...errors import BackpressureError, BookKeeperError
-from ...metadata.walking import gather_bounded
 from ...runtime import Runtime
+from ...runtime.concurrency import gather_bounded
 from ..ledger import AckQuorumOption, EnsembleOption, WriteQuorumOption, quorums
 from ..options import JsonOption, PasswordFileOption, PasswordOptions, duration_option, grouped, size_option
 from ..output import EXIT_USAGE, console, execute, fail

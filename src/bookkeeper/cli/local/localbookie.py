@@ -15,7 +15,7 @@ from typing import Annotated
 import typer
 
 from ...errors import ConfigurationError
-from ...metadata.etcd.local_server import LocalEtcd
+from ...metadata.stores.etcd.local_server import LocalEtcd
 from ...processes import tls as local_tls
 from ...processes.cluster import LocalCluster
 from ...processes.spark_cluster import LocalSpark
@@ -152,7 +152,7 @@ async def _store(directory: Path, zookeeper: bool, etcd: bool) -> AsyncIterator[
         yield ""
         return
     try:
-        from ...metadata.zookeeper.local_server import LocalZooKeeper
+        from ...metadata.stores.zookeeper.local_server import LocalZooKeeper
     except ModuleNotFoundError as error:
         raise ConfigurationError(f"--zookeeper needs the package {error.name}: {install_hint('zookeeper')}") from None
     store = LocalZooKeeper(directory.absolute() / "zookeeper")

@@ -7,8 +7,8 @@ from typing import Annotated
 import typer
 
 from ... import Namespace
-from ...metadata.walking import gather_bounded
 from ...runtime import Runtime
+from ...runtime.concurrency import gather_bounded
 from ...streams.publishing.marker import Marker
 from ..options import ForceOption, JsonOption
 from ..output import confirm, date_text, print_json, print_notice, print_table

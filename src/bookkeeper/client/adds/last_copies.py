@@ -10,7 +10,7 @@ import asyncio
 import logging
 
 from ...errors import MetadataError
-from ...metadata.walking import gather_bounded
+from ...runtime.concurrency import gather_bounded
 from ..context import ClientContext
 from ..wire.add_channel import AddRoute
 from ..wire.pool import ConnectionPool

@@ -18,7 +18,7 @@ from fractions import Fraction
 
 from ...errors import CorruptMetadata, MetadataError
 from ...metadata.api import BookieDirectory, BookieServiceInfo
-from ...metadata.bookie_records import MachineRecord
+from ...metadata.cluster_state.bookie_records import MachineRecord
 from ...metadata.values import MACHINE_ID, TOO_FEW_MACHINES
 from ...types import BookieId
 from .topology import host_of

@@ -9,7 +9,7 @@ from pathlib import PurePosixPath
 from ...bookie.file_names import INSTANCE_PREFIX
 from ...bookie.host.disk_report import OLD_FILES, OTHER
 from ...bookie.host.health import Health
-from ...metadata.bookie_records import DiskReport
+from ...metadata.cluster_state.bookie_records import DiskReport
 from ...types import BookieId
 from ..findings import Finding, Severity
 from ..snapshot import LedgerTally, Snapshot

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ...client.placement.machines import mostly_absent
-from ...metadata.restores import UNREPORTED_REMEDY, HoldStatus
+from ...metadata.cluster_state.restores import UNREPORTED_REMEDY, HoldStatus
 from ..findings import Finding, Severity
 from ..snapshot import EXAMPLES, LedgerTally, Snapshot
 from ..wording import LIST_LOSSES, counted, duration, restart_advice, some_ledgers

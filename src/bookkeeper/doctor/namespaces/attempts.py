@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Iterable
 
 from ...errors import BookKeeperError, text_of
-from ...metadata.records.store import RoleRefused
+from ...metadata.stores.records.store import RoleRefused
 from ..findings import NEEDS_ROLE, UNCHECKED, Finding, Severity
 
 TIMEOUT_SECONDS = 60.0

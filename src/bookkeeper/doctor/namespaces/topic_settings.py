@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Collection
 
 from ... import Namespace
-from ...metadata.walking import gather_bounded
+from ...runtime.concurrency import gather_bounded
 from ...streams.segments.ledgers import Replication
 from ...topics.catalog import CONCURRENT_STREAMS, Topics
 from ...topics.configs import unsupported_configs

@@ -8,8 +8,8 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 
 from ... import Namespace
-from ...metadata.records.store import RoleRefused
-from ...metadata.walking import gather_bounded
+from ...metadata.stores.records.store import RoleRefused
+from ...runtime.concurrency import gather_bounded
 from ...streams.stream import Stream
 from ...topics.acls import AUTHORIZER_ADVICE, Acls, read_stored
 from ...topics.catalog import CONCURRENT_STREAMS, Topics

@@ -14,11 +14,11 @@ from ...doctor.inspection import inspect_repair_queue
 from ...doctor.snapshot import Snapshot
 from ...errors import BookKeeperError
 from ...metadata.api import MetadataDriver, Mode
-from ...metadata.backup_status import read_backup_summary
-from ...metadata.bookie_records import BookieRecords
-from ...metadata.observations import Observations, demoted_in
-from ...metadata.orphan_counts import OrphanCounts, read_counts
-from ...metadata.rebalance_status import read_status
+from ...metadata.cluster_state.backup_status import read_backup_summary
+from ...metadata.cluster_state.bookie_records import BookieRecords
+from ...metadata.cluster_state.observations import Observations, demoted_in
+from ...metadata.cluster_state.orphan_counts import OrphanCounts, read_counts
+from ...metadata.cluster_state.rebalance_status import read_status
 from ...metadata.space import HasQuota
 from ...runtime import Runtime, TaskScope
 from .exposition import Exposition

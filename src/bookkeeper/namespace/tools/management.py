@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 from ...errors import IncorrectParameterError, NotFoundError, NotOwnerError
-from ...metadata.walking import gather_bounded
+from ...runtime.concurrency import gather_bounded
 from ...streams.compaction.compactor import Compacted
 from ...streams.dlsn import DLSN, position_text
 from ...streams.reading.queries import count_records

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import NamedTuple
 
-from ...metadata.records.store import RoleRefused
+from ...metadata.stores.records.store import RoleRefused
 from ...streams.features import Feature
 from ...topics.acls import AclFilter, PatternType, ResourceType
 from ...topics.config_table import MAX_LONG

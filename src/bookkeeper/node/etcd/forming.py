@@ -23,7 +23,7 @@ from ...administration.progress import ProgressCallback
 from ...config import ServerConfiguration
 from ...errors import BookKeeperError, ConfigurationError, ServiceUnavailable, UnsafeOperationError, text_of
 from ...metadata import open_driver
-from ...metadata.formats.backup import BackupError
+from ...metadata.cluster_state.backup_file import BackupError
 from ...runtime import Runtime
 from ...runtime.ports import HOST, free_port
 from ...security.cluster_ca import ClusterCa

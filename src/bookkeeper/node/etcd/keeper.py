@@ -11,8 +11,8 @@ from dataclasses import replace
 from typing import Any, NoReturn
 
 from ...errors import BookKeeperError, ConfigurationError, MetadataError, ServiceUnavailable, text_of
-from ...metadata.etcd import messages
-from ...metadata.format_level import FORMAT_LEVEL
+from ...metadata.cluster_state.format_level import FORMAT_LEVEL
+from ...metadata.stores.etcd import messages
 from ...runtime import Runtime
 from ..addresses import merged
 from .member import LocalMember

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ...errors import ConfigurationError
-from ...metadata.etcd.following import NAME_PREFIX
+from ...metadata.stores.etcd.following import NAME_PREFIX
 from ..join_file import JoinFile, loopback_address
 
 Version = tuple[int, ...]

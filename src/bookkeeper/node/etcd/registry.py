@@ -22,11 +22,11 @@ from urllib.parse import urlsplit
 
 from ...config import ServerConfiguration
 from ...errors import CorruptMetadata, MetadataError, ServiceUnavailable
-from ...metadata.etcd import messages
-from ...metadata.etcd.connection import Connection
-from ...metadata.etcd.following import NAME_PREFIX
-from ...metadata.etcd.keys import prefixed
-from ...metadata.etcd.nodes import UPGRADED_VERSION
+from ...metadata.stores.etcd import messages
+from ...metadata.stores.etcd.connection import Connection
+from ...metadata.stores.etcd.following import NAME_PREFIX
+from ...metadata.stores.etcd.keys import prefixed
+from ...metadata.stores.etcd.nodes import UPGRADED_VERSION
 from ...record_format import RecordFormat
 from ...runtime import Runtime
 from ..addresses import Address, Addresses, machine_at

@@ -9,7 +9,7 @@ from contextlib import aclosing, suppress
 from typing import NoReturn
 
 from ...errors import MetadataError
-from ...metadata.etcd import messages
+from ...metadata.stores.etcd import messages
 from ...runtime import Runtime
 from ..defaults import MIB
 from .keeper import IDLE_SECONDS, Keeper

@@ -22,8 +22,8 @@ from grpclib.exceptions import GRPCError, ProtocolError, StreamTerminatedError
 from grpclib.server import Server, Stream
 from h2.exceptions import H2Error
 
-from ...metadata.etcd import messages
-from ...metadata.etcd.messages import Method
+from ...metadata.stores.etcd import messages
+from ...metadata.stores.etcd.messages import Method
 from ...runtime import Runtime
 from ...security.access import Holder
 from .writer_rules import LEASE_BITS, PRIVATE, WriterRules

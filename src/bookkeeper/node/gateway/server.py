@@ -13,7 +13,7 @@ from typing import NoReturn, cast
 
 from grpclib.const import Status
 
-from ...metadata.etcd.connection import AbortingChannel, Connection
+from ...metadata.stores.etcd.connection import AbortingChannel, Connection
 from ...metadata.uri import GATEWAY_OFFSET
 from ...runtime import Runtime, ServiceListener, TaskScope
 from ...security.access import NOT_READY, Admission, Holder, Role, holder_of, issuers_path

@@ -9,8 +9,8 @@ import hashlib
 import re
 from typing import Any
 
-from ...metadata.etcd.keys import prefixed
-from ...metadata.etcd.messages import EQUAL, MOD_REVISION, VALUE
+from ...metadata.stores.etcd.keys import prefixed
+from ...metadata.stores.etcd.messages import EQUAL, MOD_REVISION, VALUE
 from ...streams.formats.binding import HEAD
 
 PRIVATE = re.compile(rb"/\.kafka/(parts/)?(credentials|acls)(/|$)|/\.profiles(/|$)|/\.restore/[^/]*/profiles(/|$)")

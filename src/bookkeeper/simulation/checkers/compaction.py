@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 from operator import attrgetter
 
 from ...metadata.ledger_metadata import LedgerMetadata
-from ...metadata.records.store import Table
+from ...metadata.stores.records.store import Table
 from ...streams.formats.keyed import KeyedRecord
 from ...streams.formats.segment import SegmentMetadata, Truncation
 from ...streams.policies.compaction import CompactionPolicy

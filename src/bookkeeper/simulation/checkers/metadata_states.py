@@ -10,8 +10,8 @@ from ...errors import CorruptMetadata, MetadataError
 from ...metadata.formats.ledger import parse
 from ...metadata.formats.underreplication import parse_mark
 from ...metadata.ledger_metadata import LedgerMetadata
-from ...metadata.memory import MemoryStore
-from ...metadata.records.store import Record, Table
+from ...metadata.stores.memory import MemoryStore
+from ...metadata.stores.records.store import Record, Table
 from ...types import BookieId, LedgerState
 from .history import History, Violation
 

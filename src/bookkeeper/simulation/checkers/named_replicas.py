@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterable
 from ...bookie.bookie import Bookie
 from ...errors import BookKeeperError, NoLedgerError
 from ...metadata.ledger_metadata import LedgerMetadata
-from ...metadata.records.ledgers import ledger_key
-from ...metadata.records.store import Table
+from ...metadata.stores.records.ledgers import ledger_key
+from ...metadata.stores.records.store import Table
 from ...quorum.distribution import Distribution
 from ..world.cluster import SimulatedCluster
 from .history import History, Violation

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from ...metadata.ledger_metadata import LedgerMetadata
-from ...metadata.records.store import Record, Table
+from ...metadata.stores.records.store import Record, Table
 from ...streams.formats.segment import SegmentMetadata, Truncation, decode_segment
 from ...streams.names.namespaces import settings_path
 from ...streams.names.pages import segment_records

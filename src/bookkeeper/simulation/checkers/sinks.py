@@ -16,8 +16,8 @@ import json
 import re
 from collections.abc import Sequence
 
-from ...metadata.memory import MemoryStore
-from ...metadata.records.store import Record, Table
+from ...metadata.stores.memory import MemoryStore
+from ...metadata.stores.records.store import Record, Table
 from ...spark.writing.tasks import TaskResult
 from ...streams.formats.segment import decode_segment
 

@@ -16,7 +16,7 @@ from ...bookie.storage.engines import ENGINES
 from ...bookie.storage.index_files.index import FileIndex
 from ...bookie.storage.storage import LedgerStorage
 from ...metadata.ledger_metadata import LedgerMetadata
-from ...metadata.memory import MemoryDriver
+from ...metadata.stores.memory import MemoryDriver
 from ...protocol import v3
 from ...protocol.digest import digest_for, master_key
 from ...protocol.entry import LAC_HEADER

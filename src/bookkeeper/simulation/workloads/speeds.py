@@ -19,7 +19,7 @@ from ...autorecovery.daemon import AutoRecovery
 from ...client.reads.replicas import Replicas
 from ...client.writer import LedgerWriter
 from ...config import ServerConfiguration
-from ...metadata.observations import Observations, demoted_in
+from ...metadata.cluster_state.observations import Observations, demoted_in
 from ...quorum.lag import EQUAL_PACE
 from ...types import BookieId
 from ..checkers.history import Violation

@@ -22,8 +22,8 @@ from ...client.client import BookKeeper, connect
 from ...config import ClientConfiguration, ServerConfiguration
 from ...errors import ServiceUnavailable
 from ...metadata.api import LedgerStore
-from ...metadata.memory import MemoryDriver, MemoryStore, StoreFaults
-from ...metadata.records.store import PERMANENT, Record, StoreRefused, Table, Transaction
+from ...metadata.stores.memory import MemoryDriver, MemoryStore, StoreFaults
+from ...metadata.stores.records.store import PERMANENT, Record, StoreRefused, Table, Transaction
 from ...peers import ClientPeers
 from ...runtime import Runtime
 from ...types import BookieId

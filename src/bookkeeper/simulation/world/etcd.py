@@ -16,10 +16,10 @@ from typing import Any, NamedTuple
 from grpclib.const import Status
 from grpclib.exceptions import GRPCError
 
-from ...metadata.etcd import messages
-from ...metadata.etcd.connection import Connection
-from ...metadata.etcd.driver import EtcdDriver
-from ...metadata.etcd.messages import Fields
+from ...metadata.stores.etcd import messages
+from ...metadata.stores.etcd.connection import Connection
+from ...metadata.stores.etcd.driver import EtcdDriver
+from ...metadata.stores.etcd.messages import Fields
 from ...metadata.uri import parse_service_uri
 from ...runtime import Runtime
 from .world import World

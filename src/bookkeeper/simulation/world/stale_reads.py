@@ -15,10 +15,10 @@ from typing import TypeVar
 from ...metadata.api import ANY, LedgerRange, LedgerStore, Version, Versioned
 from ...metadata.formats.ledger import parse
 from ...metadata.ledger_metadata import LedgerMetadata
-from ...metadata.memory import MemoryStore
-from ...metadata.records.ledgers import ledger_key
-from ...metadata.records.store import Record, Table
 from ...metadata.scan import PAGE_RECORDS, StoredLedger
+from ...metadata.stores.memory import MemoryStore
+from ...metadata.stores.records.ledgers import ledger_key
+from ...metadata.stores.records.store import Record, Table
 from .world import World
 
 T = TypeVar("T")

@@ -23,9 +23,9 @@ from pyspark.sql import SparkSession
 
 from ... import Codec, Namespace, StreamSchema
 from ...errors import IncorrectParameterError, NoSuchLedgerOnMetadataError
-from ...metadata.records.store import RoleRefused
-from ...metadata.walking import gather_bounded
+from ...metadata.stores.records.store import RoleRefused
 from ...runtime.api import Runtime
+from ...runtime.concurrency import gather_bounded
 from ...runtime.real import RealRuntime
 from ...streams.archive.allowed import checked_archive
 from ...streams.archive.layout import FileOwner, folder_of

@@ -38,10 +38,10 @@ from ...client.wire.results import OK, READ, result_code
 from ...errors import BKError, DigestMismatchError, LedgerExists, NoSuchLedger, UnauthorizedError
 from ...metadata.api import Mode
 from ...metadata.ledger_metadata import LedgerMetadata
-from ...metadata.walking import gather_bounded
 from ...protocol.digest import Digest, digest_for, master_key
 from ...protocol.entry import HEADER_SIZE, lac_of, length_of
 from ...protocol.messages import Flags, ReadRequest, ReadResponse
+from ...runtime.concurrency import gather_bounded
 from ...types import LAST_ADD_CONFIRMED, BookieId, DigestType, LedgerState
 from ..errors import JobError, OptionError
 from ..options import ReadOptions

@@ -34,7 +34,7 @@ from ...client.client import BookKeeper
 from ...client.reads.replicas import CopyStatus, Problem, Replicas
 from ...errors import NoSuchLedgerOnMetadataError
 from ...metadata.ledger_metadata import LedgerMetadata
-from ...metadata.walking import gather_bounded
+from ...runtime.concurrency import gather_bounded
 from ...runtime.waiting.rate_limit import RateLimit
 from ..errors import OptionError
 from ..options import ReadOptions

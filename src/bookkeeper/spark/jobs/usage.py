@@ -17,9 +17,9 @@ from pyspark.sql import functions as F  # noqa: N812
 
 from ...client.client import BookieInfo, BookKeeper
 from ...errors import BKError, NoSuchLedgerOnMetadataError
-from ...metadata.walking import gather_bounded
 from ...protocol.entry import HEADER_SIZE
 from ...quorum.distribution import Distribution
+from ...runtime.concurrency import gather_bounded
 from ..options import ReadOptions, Selection
 from ..planning import AT_ONCE, Snapshot, fits, fragments, selected_ids, snapshot_of
 from ..reading import digest_of

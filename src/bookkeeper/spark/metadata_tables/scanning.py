@@ -16,7 +16,7 @@ from pyspark.sql.datasource import DataSourceReader, InputPartition
 from ... import Namespace
 from ...client.client import BookKeeper
 from ...errors import NoSuchLedgerOnMetadataError, StreamNotFoundError
-from ...metadata.walking import gather_bounded
+from ...runtime.concurrency import gather_bounded
 from ..errors import plain_errors
 from ..planning import AT_ONCE, fits, selected_ids
 from ..session import Connected, namespace_session, session

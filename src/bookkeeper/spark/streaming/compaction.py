@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from ... import Namespace
 from ...errors import StreamNotFoundError
-from ...metadata.walking import gather_bounded
+from ...runtime.concurrency import gather_bounded
 from ...streams.dlsn import DLSN
 from ...streams.formats.segment import SegmentMetadata
 from ...streams.reading.ranges import Layout

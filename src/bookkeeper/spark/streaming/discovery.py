@@ -8,7 +8,7 @@ import logging
 from contextlib import suppress
 
 from ... import Namespace, StreamSchema
-from ...metadata.walking import gather_bounded
+from ...runtime.concurrency import gather_bounded
 from ...topics.catalog import Topics
 from ...topics.errors import TopicNotFoundError
 from ..errors import OptionError

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from ...errors import BookKeeperError
-from ...metadata.walking import gather_bounded
+from ...runtime.concurrency import gather_bounded
 from ...streams.dlsn import DLSN
 from ...streams.reading.seek import RangePlanner
 from ...streams.retention.offloaded import Offloaded

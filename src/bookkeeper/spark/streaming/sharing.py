@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from ...errors import BookKeeperError
-from ...metadata.walking import gather_bounded
+from ...runtime.concurrency import gather_bounded
 from ...streams.dlsn import DLSN
 from ...streams.formats.segment import Survivors
 from ...streams.reading.ranges import Layout, SegmentRange, Snapshot

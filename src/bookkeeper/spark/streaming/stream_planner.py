@@ -13,8 +13,8 @@ from typing import Any
 
 from ... import EARLIEST, Namespace, SequenceId
 from ...errors import BookKeeperError, StreamNotFoundError
-from ...metadata.records.store import RoleRefused
-from ...metadata.walking import gather_bounded
+from ...metadata.stores.records.store import RoleRefused
+from ...runtime.concurrency import gather_bounded
 from ...streams.dlsn import DLSN
 from ...streams.formats.first_entry import verifiable
 from ...streams.formats.kinds import record_time

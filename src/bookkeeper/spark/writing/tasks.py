@@ -31,7 +31,7 @@ from ... import (
     WritePolicy,
 )
 from ...errors import BookKeeperError, StreamNotFoundError
-from ...metadata.walking import gather_bounded
+from ...runtime.concurrency import gather_bounded
 from ...runtime.tasks import TaskScope
 from ...streams.formats.records import END_TXID
 from ...streams.names.naming import stream_name

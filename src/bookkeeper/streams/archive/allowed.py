@@ -17,7 +17,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from ...errors import NotFoundError, RecordExists, StreamMetadataError
-from ...metadata.records.store import RoleRefused
+from ...metadata.stores.records.store import RoleRefused
 from ...metadata.transactions import TreeTransaction, transact
 from ...metadata.tree import RecordTree
 from ...record_format import RecordFormat, Style

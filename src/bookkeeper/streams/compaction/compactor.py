@@ -25,7 +25,7 @@ from itertools import takewhile
 
 from ...client.writer import LedgerWriter
 from ...errors import BKError, RecordRefused, Unsupported
-from ...metadata.walking import gather_bounded
+from ...runtime.concurrency import gather_bounded
 from ..clock import Reading
 from ..context import NamespaceContext
 from ..dlsn import DLSN

@@ -7,7 +7,7 @@ from enum import StrEnum
 from itertools import groupby
 from typing import Any, NamedTuple, Self
 
-from ...metadata.id_blocks import BLOCK_BITS
+from ...metadata.stores.id_blocks import BLOCK_BITS
 from .segment import SegmentMetadata
 
 GROUP = -1

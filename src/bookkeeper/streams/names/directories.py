@@ -12,7 +12,7 @@ from contextlib import suppress
 
 from ...errors import NoSuchRecord, RecordRefused
 from ...metadata.tree import Create, Delete, Node, Operation, RecordTree, parent_of
-from ...metadata.walking import AT_ONCE, gather_bounded
+from ...runtime.concurrency import AT_ONCE, gather_bounded
 from .naming import is_reserved
 from .paths import IDENTIFIER, LogPaths
 

@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 
 from ...metadata.tree import Node, RecordTree
-from ...metadata.walking import AT_ONCE, concurrently
+from ...runtime.concurrency import AT_ONCE, concurrently
 from ..formats.binding import HEAD
 from .paths import IDENTIFIER, KAFKA
 

@@ -30,7 +30,7 @@ from ...errors import (
 )
 from ...metadata.api import Versioned
 from ...metadata.tree import Check, Create, Delete, EphemeralNode, Node, Operation, RecordTree, Write
-from ...metadata.walking import concurrently
+from ...runtime.concurrency import concurrently
 from .directories import drop_name
 from .naming import is_reserved, stream_name
 from .pages import segment_records

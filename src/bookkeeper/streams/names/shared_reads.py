@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 from dataclasses import dataclass, field
 
-from ...metadata.records.store import RoleRefused
+from ...metadata.stores.records.store import RoleRefused
 from ...metadata.tree import (
     EphemeralNode,
     Listing,

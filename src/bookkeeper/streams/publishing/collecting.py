@@ -16,7 +16,7 @@ from urllib.parse import unquote
 
 from ...errors import NoSuchRecord, RecordChanged, RecordNotEmpty, StreamConflictError, StreamNotFoundError
 from ...metadata.tree import Delete
-from ...metadata.walking import AT_ONCE, gather_bounded
+from ...runtime.concurrency import AT_ONCE, gather_bounded
 from ..context import NamespaceContext
 from ..errors import StagingLostError
 from ..segments.ledgers import marked_with

@@ -38,7 +38,7 @@ from ...errors import (
 )
 from ...metadata.tree import Create, Delete, Operation, Write
 from ...metadata.versions import Version
-from ...metadata.walking import gather_bounded
+from ...runtime.concurrency import gather_bounded
 from ..context import NamespaceContext
 from ..dlsn import DLSN
 from ..errors import EpochConflictError, StagingLostError

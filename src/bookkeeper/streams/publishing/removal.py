@@ -12,7 +12,7 @@ from contextlib import suppress
 
 from ...errors import IncorrectParameterError, RecordRefused, StreamConflictError, StreamMetadataError
 from ...metadata.tree import Delete, Node, Operation, RecordTree, Write
-from ...metadata.walking import AT_ONCE, gather_bounded
+from ...runtime.concurrency import AT_ONCE, gather_bounded
 from ..context import NamespaceContext
 from ..names.directories import while_absent
 from .collecting import Collector

@@ -21,7 +21,7 @@ from ...errors import (
     StreamMetadataError,
     StreamNotFoundError,
 )
-from ...metadata.walking import gather_bounded
+from ...runtime.concurrency import gather_bounded
 from .. import archive
 from ..dlsn import DLSN, UNTAGGED, position_text
 from ..errors import TruncatedError

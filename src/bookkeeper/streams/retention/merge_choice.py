@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate, takewhile
 
-from ...metadata.id_blocks import BLOCK_BITS
+from ...metadata.stores.id_blocks import BLOCK_BITS
 from ..formats.members import Member, encode_members
 from ..formats.segment import (
     FIRST_WITH_SEQUENCE,

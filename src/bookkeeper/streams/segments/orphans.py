@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 
 from ...client.client import BookKeeper
 from ...errors import BookKeeperError, MetadataError, NoSuchLedgerOnMetadataError, RecordRefused, StreamMetadataError
-from ...metadata.orphan_counts import OrphanCounts, publish_counts
+from ...metadata.cluster_state.orphan_counts import OrphanCounts, publish_counts
 from ...metadata.tree import Create, Delete, RecordTree
 from ...metadata.update import remove_ledger
 from ...metadata.versions import Version

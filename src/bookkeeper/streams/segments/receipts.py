@@ -32,9 +32,9 @@ from ...errors import (
     RecordRefused,
     ServiceUnavailable,
 )
-from ...metadata.backup_status import read_backup_summary
+from ...metadata.cluster_state.backup_status import read_backup_summary
 from ...metadata.tree import Create, Delete, RecordTree
-from ...metadata.walking import gather_bounded
+from ...runtime.concurrency import gather_bounded
 from ...runtime.tasks import overlapped
 from ..formats.label import COMMITTED, Label, LedgerLabel
 from .ledgers import StreamLedgers, marked_with

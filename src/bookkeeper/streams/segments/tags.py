@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from ...metadata.id_blocks import BLOCK_BITS, LAST_INITIAL_BLOCK
+from ...metadata.stores.id_blocks import BLOCK_BITS, LAST_INITIAL_BLOCK
 from ..dlsn import DLSN, UNTAGGED, position_text
 from ..errors import StalePositionError
 from ..formats.segment import SegmentMetadata

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from ...metadata.walking import gather_bounded
+from ...runtime.concurrency import gather_bounded
 from ...streams.operations import Streams
 from ...streams.stream import Stream
 from ..catalog import CONCURRENT_STREAMS

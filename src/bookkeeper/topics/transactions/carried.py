@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from itertools import accumulate, pairwise
 from typing import Any, NamedTuple
 
-from ...metadata.walking import gather_bounded
+from ...runtime.concurrency import gather_bounded
 from ...streams.formats.transactions import Participant
 from ...streams.operations import Streams
 from ...streams.transactions.index import Bitmaps, bitmaps_of, decode_page

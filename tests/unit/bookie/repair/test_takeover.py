@@ -19,7 +19,7 @@ from bookkeeper.errors import BookieError
 from bookkeeper.metadata import open_driver
 from bookkeeper.metadata.api import Versioned
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
-from bookkeeper.metadata.records.ledgers import Ledgers
+from bookkeeper.metadata.stores.records.ledgers import Ledgers
 from bookkeeper.protocol import v3
 from bookkeeper.protocol.messages import Status
 from bookkeeper.runtime.real import RealRuntime

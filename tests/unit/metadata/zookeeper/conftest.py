@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
-from bookkeeper.metadata.zookeeper import ZooKeeperDriver
+from bookkeeper.metadata.stores.zookeeper import ZooKeeperDriver
 from bookkeeper.types import BookieId
 from tests.support.zookeeper import ServerThread, zookeeper_driver
 

@@ -7,10 +7,10 @@ import pytest
 from kazoo.exceptions import UnimplementedError
 
 from bookkeeper.errors import LedgerExists, NoSuchLedger, RecordChanged, ServiceUnavailable, VersionConflict
-from bookkeeper.metadata.batching import Batcher
-from bookkeeper.metadata.identity import ClusterMismatch
+from bookkeeper.metadata.stores.batching import Batcher
+from bookkeeper.metadata.stores.identity import ClusterMismatch
+from bookkeeper.metadata.stores.zookeeper.session.pipelining import WRITE_BYTES
 from bookkeeper.metadata.tree import Create, Write
-from bookkeeper.metadata.zookeeper.session.pipelining import WRITE_BYTES
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.runtime.tasks import TaskScope
 from tests.support.metadata_stores import ledger

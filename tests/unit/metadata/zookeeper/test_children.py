@@ -3,7 +3,7 @@
 import pytest
 from kazoo.protocol.serialization import GetChildren2, int_struct, stat_struct, write_string
 
-from bookkeeper.metadata.zookeeper.session.children import GetChildren
+from bookkeeper.metadata.stores.zookeeper.session.children import GetChildren
 
 
 @pytest.mark.parametrize(

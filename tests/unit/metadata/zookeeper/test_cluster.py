@@ -24,8 +24,8 @@ from bookkeeper.errors import (
 from bookkeeper.metadata.api import BookieServiceInfo, CheckKind, Endpoint, LedgerLayout, Mode
 from bookkeeper.metadata.formats.ledger import serialize
 from bookkeeper.metadata.formats.service_info import encode_service_info
+from bookkeeper.metadata.stores.zookeeper import ZooKeeperDriver
 from bookkeeper.metadata.tree import Create
-from bookkeeper.metadata.zookeeper import ZooKeeperDriver
 from bookkeeper.types import BookieId
 from tests.support.waiting import until
 from tests.support.zookeeper import LossyKazoo, _Loss, expire_session, zookeeper_driver

@@ -6,9 +6,9 @@ from collections import Counter
 import pytest
 
 from bookkeeper.errors import ServiceUnavailable
-from bookkeeper.metadata.walking import gather_bounded
-from bookkeeper.metadata.zookeeper import ephemerals
-from bookkeeper.metadata.zookeeper.local_server import LocalZooKeeper
+from bookkeeper.metadata.stores.zookeeper import ephemerals
+from bookkeeper.metadata.stores.zookeeper.local_server import LocalZooKeeper
+from bookkeeper.runtime.concurrency import gather_bounded
 from tests.support.scale import scaled
 from tests.support.zookeeper import expire_session, zookeeper_driver
 

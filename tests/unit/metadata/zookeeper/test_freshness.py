@@ -7,8 +7,8 @@ import pytest
 
 from bookkeeper.errors import ServiceUnavailable
 from bookkeeper.metadata.api import BookieServiceInfo, Endpoint, Mode
+from bookkeeper.metadata.stores.zookeeper import tree as zookeeper_tree
 from bookkeeper.metadata.tree import Create, Delete
-from bookkeeper.metadata.zookeeper import tree as zookeeper_tree
 from tests.support.metadata_stores import ledger
 from tests.support.waiting import until
 from tests.support.zookeeper import LossyKazoo, Proxy
@@ -106,7 +106,7 @@ async def test_the_server_accepts_the_largest_transaction_that_the_limits_allow(
 
 
 async def test_a_layout_with_short_ids_skips_by_using_them_up(cluster, monkeypatch):
-    monkeypatch.setattr("bookkeeper.metadata.zookeeper.ids.SHORT_MARGIN", 10)
+    monkeypatch.setattr("bookkeeper.metadata.stores.zookeeper.ids.SHORT_MARGIN", 10)
     driver = await cluster.init(scheme="zk+flat")
     await driver.restores.skip_ids(100, [700, 2**40])
     assert 700 < await driver.restores.next_id() == await driver.ids.allocate() < 2000

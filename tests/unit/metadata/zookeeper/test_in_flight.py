@@ -9,8 +9,8 @@ from typing import Any, cast
 
 import pytest
 
-from bookkeeper.metadata.zookeeper.session.deadline import SessionDeadline
-from bookkeeper.metadata.zookeeper.session.in_flight import InFlight
+from bookkeeper.metadata.stores.zookeeper.session.deadline import SessionDeadline
+from bookkeeper.metadata.stores.zookeeper.session.in_flight import InFlight
 from bookkeeper.runtime.api import Runtime
 
 GOOD = SimpleNamespace(exception=None, value=7)

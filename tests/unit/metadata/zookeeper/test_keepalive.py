@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from kazoo.handlers.threading import SequentialThreadingHandler
 
-from bookkeeper.metadata.zookeeper.session import keepalive
-from bookkeeper.metadata.zookeeper.session.keepalive import BufferedSocket, KeepAliveHandler
+from bookkeeper.metadata.stores.zookeeper.session import keepalive
+from bookkeeper.metadata.stores.zookeeper.session.keepalive import BufferedSocket, KeepAliveHandler
 
 PATIENCE = 60.0
 

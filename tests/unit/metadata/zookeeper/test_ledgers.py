@@ -19,7 +19,7 @@ from bookkeeper.errors import (
 )
 from bookkeeper.metadata.api import SessionEvent
 from bookkeeper.metadata.formats.ledger import serialize
-from bookkeeper.metadata.zookeeper import ZooKeeperDriver, ids
+from bookkeeper.metadata.stores.zookeeper import ZooKeeperDriver, ids
 from tests.support.waiting import until
 from tests.support.zookeeper import LossyKazoo
 

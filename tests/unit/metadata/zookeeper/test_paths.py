@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bookkeeper.errors import LedgerIdOverflow
-from bookkeeper.metadata.zookeeper import paths
+from bookkeeper.metadata.stores.zookeeper import paths
 from bookkeeper.types import MAX_LEDGER_ID
 
 

@@ -7,8 +7,8 @@ from kazoo.exceptions import ConnectionLoss, UnimplementedError
 from kazoo.security import make_digest_acl
 
 from bookkeeper.errors import ServiceUnavailable
-from bookkeeper.metadata.zookeeper.layout import MANAGERS
-from bookkeeper.metadata.zookeeper.session.multi import PageRead
+from bookkeeper.metadata.stores.zookeeper.layout import MANAGERS
+from bookkeeper.metadata.stores.zookeeper.session.multi import PageRead
 from tests.support.zookeeper import expire_session
 
 from .conftest import ledger

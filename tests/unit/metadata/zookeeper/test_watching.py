@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 from bookkeeper.errors import ServiceUnavailable
 from bookkeeper.metadata.api import Mode
-from bookkeeper.metadata.zookeeper.discovery import ZooKeeperDirectory
-from bookkeeper.metadata.zookeeper.repair.switches import RepairSwitches
-from bookkeeper.metadata.zookeeper.session.client import NoNode
+from bookkeeper.metadata.stores.zookeeper.discovery import ZooKeeperDirectory
+from bookkeeper.metadata.stores.zookeeper.repair.switches import RepairSwitches
+from bookkeeper.metadata.stores.zookeeper.session.client import NoNode
 
 
 class ScriptedNode:

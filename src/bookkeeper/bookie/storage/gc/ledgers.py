@@ -31,8 +31,8 @@ from ....config import ServerConfiguration
 from ....errors import BookieError, LockHeld, MetadataError, NoSuchLedger
 from ....metadata.api import LedgerStore, UnderreplicationStore
 from ....metadata.ledger_metadata import LedgerMetadata
-from ....metadata.walking import AT_ONCE, concurrently
 from ....runtime import NO_SPACE, Runtime
+from ....runtime.concurrency import AT_ONCE, concurrently
 from ....runtime.steps import in_steps
 from ....runtime.waiting.rate_limit import RateLimit
 from ....types import MAX_LEDGER_ID, BookieId

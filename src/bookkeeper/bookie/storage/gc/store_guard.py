@@ -35,11 +35,11 @@ from itertools import islice
 from ....errors import BookieError, CorruptMetadata, MetadataError, NoSuchLedger, RecordRefused, ServiceUnavailable
 from ....metadata import walking
 from ....metadata.api import MetadataDriver, SessionEvent
-from ....metadata.bookie_records import UNKNOWN, Witness
-from ....metadata.restores import Hold, RestoreRecords
-from ....metadata.roll_forward import FOUND, MOVED, SETTLED
-from ....metadata.walking import AT_ONCE, concurrently, gather_bounded
+from ....metadata.cluster_state.bookie_records import UNKNOWN, Witness
+from ....metadata.cluster_state.restores import Hold, RestoreRecords
+from ....metadata.cluster_state.roll_forward import FOUND, MOVED, SETTLED
 from ....runtime import Runtime
+from ....runtime.concurrency import AT_ONCE, concurrently, gather_bounded
 from ....runtime.steps import in_steps
 from ....types import BookieId
 from ..ledger_set import LedgerSet

@@ -23,7 +23,7 @@ from ....bookie.storage.index.fences import Fence, PackedFences, distribute
 from ....bookie.storage.index.ledger_data import NEEDS_INTEGRITY_CHECK, LedgerData
 from ....bookie.storage.index.rebuild import rebuild_locations
 from ....config import ServerConfiguration
-from ....metadata.bookie_records import BookieRecords
+from ....metadata.cluster_state.bookie_records import BookieRecords
 from ....protocol.digest import master_key
 from ....runtime import Runtime
 from ....types import MAX_LEDGER_ID, LedgerState

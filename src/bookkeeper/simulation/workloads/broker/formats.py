@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 
 from ....errors import MetadataError
-from ....metadata.format_level import raise_format_level
+from ....metadata.cluster_state.format_level import raise_format_level
 from ....namespace.namespace import Namespace
 from ....topics.acls import Acl, AclList, Operation, ResourceType, StoredAcls
 from ....topics.topic_list import TopicList

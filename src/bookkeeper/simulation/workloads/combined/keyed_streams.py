@@ -15,7 +15,7 @@ from itertools import count
 from .... import CompactionPolicy, RetentionMode, RetentionPolicy, StreamPolicy, WritePolicy
 from ....client.client import BookKeeper
 from ....errors import BookKeeperError, NoSuchLedgerOnMetadataError, StreamMetadataError, StreamStateError
-from ....metadata.records.store import Record, Table
+from ....metadata.stores.records.store import Record, Table
 from ....namespace.namespace import Namespace
 from ....streams.dlsn import DLSN, position_text
 from ....streams.errors import CorruptEntryError, StalePositionError, TruncatedError

@@ -14,7 +14,7 @@ from itertools import count
 
 from ....administration.backup.access import AccessKeeper, read_access_copy
 from ....errors import BookKeeperError
-from ....metadata.memory import MemoryDriver
+from ....metadata.stores.memory import MemoryDriver
 from ....namespace.namespace import Namespace
 from ....restoring.access_copy import AccessCopy
 from ....streams.dlsn import DLSN

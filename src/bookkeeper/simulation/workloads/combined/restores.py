@@ -16,14 +16,14 @@ from ....administration.backup.export import write_backup
 from ....administration.backup.files import BackupInfo, read_lines, verify
 from ....administration.backup.restore import restore
 from ....errors import BookKeeperError, NoSuchRecord, RecordChanged
-from ....metadata.formats.backup import Header, Ledger, Line, TreeNode
+from ....metadata.cluster_state.backup_file import Header, Ledger, Line, TreeNode
+from ....metadata.cluster_state.restores import RestoreRecords
 from ....metadata.formats.ledger import parse
 from ....metadata.ledger_metadata import STREAM_MARK, LedgerMetadata
-from ....metadata.memory import MemoryDriver
-from ....metadata.records.ledgers import ledger_key
-from ....metadata.records.store import Record, Table, Transaction
-from ....metadata.records.store_client import INSTANCE_ID
-from ....metadata.restores import RestoreRecords
+from ....metadata.stores.memory import MemoryDriver
+from ....metadata.stores.records.ledgers import ledger_key
+from ....metadata.stores.records.store import Record, Table, Transaction
+from ....metadata.stores.records.store_client import INSTANCE_ID
 from ....restoring.access_copy import AccessCopy
 from ....restoring.baseline import summarise
 from ....restoring.ledgers import UnreadableEntry

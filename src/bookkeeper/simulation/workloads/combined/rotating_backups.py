@@ -12,8 +12,8 @@ from ....administration.backup.rotation import Entry, newest_first
 from ....administration.backup.schedule import DEFAULT_INTERVAL_SECONDS
 from ....config import ServerConfiguration
 from ....errors import BookKeeperError
-from ....metadata.formats.backup import BackupError
-from ....metadata.memory import MemoryDriver
+from ....metadata.cluster_state.backup_file import BackupError
+from ....metadata.stores.memory import MemoryDriver
 from ...checkers.history import Violation
 from ..simulation import Simulation
 from .streams import URI

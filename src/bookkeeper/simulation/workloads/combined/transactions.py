@@ -16,7 +16,7 @@ from ....broker.errors import Code
 from ....broker.network.messages import Message
 from ....client.client import BookKeeper
 from ....errors import BookKeeperError, StreamStateError
-from ....metadata.format_level import mark_new_cluster
+from ....metadata.cluster_state.format_level import mark_new_cluster
 from ....namespace.namespace import Namespace
 from ....streams.stream import Stream
 from ....topics.catalog import Topics

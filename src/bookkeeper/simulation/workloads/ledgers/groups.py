@@ -18,8 +18,8 @@ from ....client.writer import LedgerWriter
 from ....errors import BookKeeperError, LedgerExistError, MetadataVersionError
 from ....metadata.formats.ledger import parse
 from ....metadata.ledger_metadata import LedgerMetadata
-from ....metadata.records.ledgers import ledger_key
-from ....metadata.records.store import Table
+from ....metadata.stores.records.ledgers import ledger_key
+from ....metadata.stores.records.store import Table
 from ...checkers.history import Violation
 from .programs import Programs, complete_all, recover_and_verify, time_limit
 

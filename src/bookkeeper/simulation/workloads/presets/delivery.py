@@ -30,8 +30,8 @@ from .... import (
     Visibility,
     WritePolicy,
 )
-from ....metadata.records.ledgers import next_id_of
-from ....metadata.records.store import Record, Table
+from ....metadata.stores.records.ledgers import next_id_of
+from ....metadata.stores.records.store import Record, Table
 from ....namespace.namespace import Namespace
 from ....streams.formats.segment import SegmentMetadata, Truncation, decode_segment
 from ...world.cluster import STORE

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from ....errors import BookKeeperError, NotOwnerError
-from ....metadata.records.store import Table
+from ....metadata.stores.records.store import Table
 from ....metadata.tree import TransactionLimits
 from ....namespace.namespace import Namespace
 from ....spark.writing.committing import commit, end_runs

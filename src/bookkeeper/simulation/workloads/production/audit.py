@@ -14,8 +14,8 @@ from ....doctor.inspection import inspect_cluster
 from ....doctor.snapshot import Snapshot
 from ....errors import BookKeeperError
 from ....metadata.ledger_metadata import LedgerMetadata
-from ....metadata.records.ledgers import ledger_key
-from ....metadata.records.store import Table
+from ....metadata.stores.records.ledgers import ledger_key
+from ....metadata.stores.records.store import Table
 from ....quorum.distribution import Distribution
 from ....types import BookieId
 from ...checkers.history import LedgerHistory, Violation

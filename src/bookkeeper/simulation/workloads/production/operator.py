@@ -12,7 +12,7 @@ from ....bookie.host.disk_report import OTHER
 from ....client.client import BookKeeper
 from ....config import ServerConfiguration
 from ....errors import BookKeeperError
-from ....metadata.lost_entries import lost_entries
+from ....metadata.cluster_state.lost_entries import lost_entries
 from ...checkers.history import Violation
 from ...faults.nemesis import Nemesis
 from ..simulation import Simulation

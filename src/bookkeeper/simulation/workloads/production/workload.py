@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable
 from ....autorecovery.daemon import AutoRecovery
 from ....client.client import BookKeeper
 from ....errors import BookKeeperError, NotEnoughBookiesError
-from ....metadata.lost_entries import lost_entries
+from ....metadata.cluster_state.lost_entries import lost_entries
 from ....types import BookieId
 from ...checkers.history import Violation
 from ...checkers.named_replicas import NamedReplicaChecker

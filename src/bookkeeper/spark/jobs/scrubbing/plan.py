@@ -17,7 +17,7 @@ import numpy.typing as npt
 from ....client.client import BookKeeper
 from ....errors import NoSuchLedgerOnMetadataError
 from ....metadata.ledger_metadata import LedgerMetadata
-from ....metadata.walking import gather_bounded
+from ....runtime.concurrency import gather_bounded
 from ...options import ReadOptions, Selection
 from ...planning import AT_ONCE, EntryRange, Plan, fits, into_partitions, plan_read, selected_ids
 from .scope import ScrubScope, merge_overlapping, sampled_ids, sampled_runs

@@ -1,0 +1,1 @@
+"""The implementations of `metadata.api`: ZooKeeper in Java's layout, and etcd, SQLite and memory as record stores."""
