@@ -236,37 +236,37 @@ release: ### run or resume the release set, and only then build the commit's whe
 .PHONY: simulate
 simulate: setup ### simulate a cluster under faults (SEEDS=1000 FIRST=0; SEED=n replays one)
 ifeq ($(origin SEED),command line)
-	$(BIN)/python -m bookkeeper.simulation --seed $(SEED)
+	$(BIN)/python -m tests.simulator --seed $(SEED)
 else
-	$(BIN)/python -m bookkeeper.simulation --seeds $(SEEDS) --first $(FIRST)
+	$(BIN)/python -m tests.simulator --seeds $(SEEDS) --first $(FIRST)
 endif
 
 .PHONY: simulate-crashes
 simulate-crashes: setup ### crash one simulated bookie on each storage engine (SEEDS=1000 FIRST=0)
-	$(BIN)/python -m bookkeeper.simulation.crashes --seeds $(SEEDS) --first $(FIRST)
+	$(BIN)/python -m tests.simulator.crashes --seeds $(SEEDS) --first $(FIRST)
 
 .PHONY: simulate-streams
 simulate-streams: setup ### simulate a stream under faults (same variables)
 ifeq ($(origin SEED),command line)
-	$(BIN)/python -m bookkeeper.simulation --workload streams --seed $(SEED)
+	$(BIN)/python -m tests.simulator --workload streams --seed $(SEED)
 else
-	$(BIN)/python -m bookkeeper.simulation --workload streams --seeds $(SEEDS) --first $(FIRST)
+	$(BIN)/python -m tests.simulator --workload streams --seeds $(SEEDS) --first $(FIRST)
 endif
 
 .PHONY: simulate-sinks
 simulate-sinks: setup ### simulate the Spark sink under faults (same variables)
 ifeq ($(origin SEED),command line)
-	$(BIN)/python -m bookkeeper.simulation --workload sinks --seed $(SEED)
+	$(BIN)/python -m tests.simulator --workload sinks --seed $(SEED)
 else
-	$(BIN)/python -m bookkeeper.simulation --workload sinks --seeds $(SEEDS) --first $(FIRST)
+	$(BIN)/python -m tests.simulator --workload sinks --seeds $(SEEDS) --first $(FIRST)
 endif
 
 .PHONY: simulate-combined
 simulate-combined: setup ### simulate all workloads, faults and operator procedures together (same variables)
 ifeq ($(origin SEED),command line)
-	$(BIN)/python -m bookkeeper.simulation --workload combined --seed $(SEED)
+	$(BIN)/python -m tests.simulator --workload combined --seed $(SEED)
 else
-	$(BIN)/python -m bookkeeper.simulation --workload combined --seeds $(SEEDS) --first $(FIRST)
+	$(BIN)/python -m tests.simulator --workload combined --seeds $(SEEDS) --first $(FIRST)
 endif
 
 .PHONY: damage-sweep
@@ -303,12 +303,12 @@ spark-kills: java setup ### kill -9 Spark processes, bookies and ZooKeeper (ROUN
 
 .PHONY: cancellations
 cancellations: setup ### cancel simulated operations at random awaits (CANCELLATIONS=1000 FIRST=0)
-	$(BIN)/python -m bookkeeper.simulation --cancellations $(CANCELLATIONS) --first $(FIRST)
+	$(BIN)/python -m tests.simulator --cancellations $(CANCELLATIONS) --first $(FIRST)
 
 .PHONY: soak
 soak: FIRST = 100000
 soak: setup ### simulate for a fixed time (HOURS=8 FIRST=100000)
-	$(BIN)/python -m bookkeeper.simulation --hours $(HOURS) --first $(FIRST)
+	$(BIN)/python -m tests.simulator --hours $(HOURS) --first $(FIRST)
 
 .PHONY: mutations
 mutations: setup ### search for a seed that detects each deliberate bug (about an hour)

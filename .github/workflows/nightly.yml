@@ -32,4 +32,4 @@ jobs:
       - name: Run seeds that no earlier night has run
         run: |
           first=$((1000000000 + GITHUB_RUN_NUMBER * 10000))
-          .venv/bin/python -m bookkeeper.simulation ${{ matrix.options }} --first "$first" --seeds 2000
+          .venv/bin/python -m tests.simulator ${{ matrix.options }} --first "$first" --seeds 2000

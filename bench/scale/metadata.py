@@ -16,10 +16,10 @@ from bookkeeper.broker.cluster.assignment import assign
 from bookkeeper.metadata.space import HasQuota
 from bookkeeper.runtime.ports import HOST, free_port
 from bookkeeper.runtime.real import RealRuntime
-from bookkeeper.simulation.workloads.broker.client import KafkaClient, KafkaRecord, encode_batch
 from bookkeeper.topics.catalog import Topics
 from bookkeeper.topics.rolling import with_rolling
 from bookkeeper.topics.topic import Topic
+from tests.simulator.workloads.broker.client import KafkaClient, KafkaRecord, encode_batch
 
 from ..results import Figures
 from ..run import Run

@@ -5,9 +5,9 @@ import re
 
 from bookkeeper.broker.errors import Code
 from bookkeeper.metadata.cluster_state.format_level import mark_new_cluster
-from bookkeeper.simulation.workloads.broker.client import KafkaRecord, encode_batch, produce_request
-from bookkeeper.simulation.workloads.broker.transactional import TransactionalProducer
 from bookkeeper.topics.upgrade import upgrade_namespace
+from tests.simulator.workloads.broker.client import KafkaRecord, encode_batch, produce_request
+from tests.simulator.workloads.broker.transactional import TransactionalProducer
 
 from .cluster import BROKER
 from .history import DAY_MS, IN_LEDGERS, PARTITIONS, SINKS, STREAMS

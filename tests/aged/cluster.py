@@ -24,11 +24,11 @@ from bookkeeper.metadata.stores.memory import MemoryStore, _MemoryTransaction
 from bookkeeper.metadata.stores.records.store import PERMANENT, Table
 from bookkeeper.protocol.messages import GetBookieInfoResponse
 from bookkeeper.runtime.real import RealRuntime
-from bookkeeper.simulation.workloads.broker.client import KafkaClient
-from bookkeeper.simulation.world.options import NetworkOptions, WorkerOptions, WorldOptions
-from bookkeeper.simulation.world.world import World
 from bookkeeper.spark.session import Connected
 from bookkeeper.types import BookieId
+from tests.simulator.workloads.broker.client import KafkaClient
+from tests.simulator.world.options import NetworkOptions, WorkerOptions, WorldOptions
+from tests.simulator.world.world import World
 from tests.support import fake_bookie
 
 URI = "memory://aged"

@@ -20,10 +20,10 @@ from dataclasses import dataclass
 from unittest import mock
 
 from bookkeeper import MergingPolicy, StreamPolicy
-from bookkeeper.simulation.workloads.broker.client import KafkaRecord, encode_batch
 from bookkeeper.streams.formats.keyed import encode_keyed
 from bookkeeper.streams.publishing.marker import PublishKey
 from bookkeeper.topics.catalog import Topics
+from tests.simulator.workloads.broker.client import KafkaRecord, encode_batch
 
 from . import direct
 from .cluster import Cluster, State

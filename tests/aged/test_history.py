@@ -6,10 +6,10 @@ from dataclasses import replace
 import pytest
 
 from bookkeeper import MergingPolicy, StreamPolicy
-from bookkeeper.simulation.workloads.broker.client import encode_batch
 from bookkeeper.streams.formats import label
 from bookkeeper.streams.formats.entry import decode_entry
 from bookkeeper.topics.catalog import Topics
+from tests.simulator.workloads.broker.client import encode_batch
 
 from . import direct
 from .cluster import Cluster, State

@@ -8,7 +8,6 @@ import pytest
 
 from bookkeeper import LATEST, RetentionMode, RetentionPolicy
 from bookkeeper.errors import BookKeeperError
-from bookkeeper.simulation.workloads.broker.client import decode_batches
 from bookkeeper.spark.errors import StreamLossError
 from bookkeeper.spark.streaming.offsets import STREAMS as KIND
 from bookkeeper.spark.streaming.offsets import Offset
@@ -17,6 +16,7 @@ from bookkeeper.streams.names import windows
 from bookkeeper.streams.reading.starts import SequenceId, TxId
 from bookkeeper.topics.offsets import stream_offsets
 from bookkeeper.web.messages import Request
+from tests.simulator.workloads.broker.client import decode_batches
 
 from .broker_apis import log_dirs, partition, started, topic_of
 from .cluster import BROKER, Cluster, frozen_heap

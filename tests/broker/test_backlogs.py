@@ -13,10 +13,10 @@ import pytest
 import bookkeeper
 from bookkeeper.broker.encoding.batches import compress
 from bookkeeper.runtime.real import RealRuntime
-from bookkeeper.simulation.workloads.broker.client import KafkaClient, KafkaRecord, encode_batch, encode_records
 from bookkeeper.streams.compaction.compactor import Compactor
 from bookkeeper.streams.stream import Stream
 from bookkeeper.topics.catalog import Topics
+from tests.simulator.workloads.broker.client import KafkaClient, KafkaRecord, encode_batch, encode_records
 from tests.support.waiting import until, wait_until
 
 from . import java

@@ -14,8 +14,8 @@ from bookkeeper.broker.errors import Code
 from bookkeeper.errors import ConfigurationError
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.runtime.real import RealRuntime
-from bookkeeper.simulation.workloads.broker.client import KafkaClient
 from bookkeeper.testing import EmbeddedCluster
+from tests.simulator.workloads.broker.client import KafkaClient
 from tests.support.certificates import Pki
 from tests.support.waiting import wait_until
 

@@ -12,14 +12,14 @@ from bookkeeper.broker.errors import Code
 from bookkeeper.metadata.cluster_state.format_level import raise_format_level
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.runtime.real import RealRuntime
-from bookkeeper.simulation.workloads.broker.client import KafkaClient, KafkaRecord, encode_batch
-from bookkeeper.simulation.workloads.broker.members import Member
 from bookkeeper.testing import EmbeddedCluster
 from bookkeeper.topics.catalog import Topics
 from bookkeeper.topics.errors import OldBrokerError
 from bookkeeper.topics.members import LEVEL, read_brokers
 from tests.chaos.process import until
 from tests.long.process import ROOT
+from tests.simulator.workloads.broker.client import KafkaClient, KafkaRecord, encode_batch
+from tests.simulator.workloads.broker.members import Member
 from tests.support.formats import forget_format_level
 
 from .kills import COMMAND, Program

@@ -17,7 +17,7 @@ from bookkeeper.bookie.storage.gc.collector import GarbageCollector
 from bookkeeper.bookie.storage.gc.policy import Pressure
 from bookkeeper.runtime.disk.files import RealFile
 from bookkeeper.runtime.real import RealRuntime
-from bookkeeper.simulation.checkers.entry_logs import check_sealed_log
+from tests.simulator.checkers.entry_logs import check_sealed_log
 from tests.support.storage import KEY, configuration, entry
 
 from .hosts import MOUNT_POINT

@@ -20,8 +20,6 @@ from bookkeeper.config import ClientConfiguration
 from bookkeeper.errors import StreamNotFoundError, Unsupported
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.runtime.real import RealRuntime
-from bookkeeper.simulation.workloads.broker.client import KafkaClient, KafkaRecord, encode_batch
-from bookkeeper.simulation.workloads.broker.transactional import TransactionalProducer
 from bookkeeper.streams.formats.entry import encode_entry
 from bookkeeper.topics.catalog import Topics
 from bookkeeper.topics.upgrade import upgrade_namespace
@@ -39,6 +37,8 @@ from tests.interop.support.streams import (
     Streams,
     Writer,
 )
+from tests.simulator.workloads.broker.client import KafkaClient, KafkaRecord, encode_batch
+from tests.simulator.workloads.broker.transactional import TransactionalProducer
 from tests.support.long_streams import add_segments, publish_batch
 from tests.support.scale import FULL
 from tests.support.waiting import until

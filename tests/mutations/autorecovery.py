@@ -16,9 +16,9 @@ from bookkeeper.autorecovery.worker import ReplicationWorker
 from bookkeeper.errors import LedgerClosedError, LedgerFencedError
 from bookkeeper.metadata.api import LedgerLock
 from bookkeeper.runtime import TaskScope
-from bookkeeper.simulation.checkers.history import Violation
 from tests.simulation.healing import bad_copies, closed_ledgers, healers, names_in, skip_verification, until
 from tests.simulation.scenario import Scenario, power_off
+from tests.simulator.checkers.history import Violation
 
 from .registry import Stage, mutation, returning
 from .searches import Script, Seeds

@@ -16,13 +16,13 @@ from bookkeeper.bookie.storage.gc.store_guard import StoreGuard, _Status
 from bookkeeper.bookie.storage.index import fences
 from bookkeeper.bookie.storage.storage import LedgerStorage
 from bookkeeper.client import clocks
-from bookkeeper.simulation.faults.data_loss import FORMAT
-from bookkeeper.simulation.faults.machines import SKEW_MACHINE
-from bookkeeper.simulation.faults.outages import BRIEF_OUTAGE, FAIL_JOURNAL, LONG_OUTAGE
 from bookkeeper.streams.reading.history import History
 from bookkeeper.streams.reading.segment_list import numbered
 from bookkeeper.streams.stream import Stream
 from bookkeeper.streams.writing.sender import Sender
+from tests.simulator.faults.data_loss import FORMAT
+from tests.simulator.faults.machines import SKEW_MACHINE
+from tests.simulator.faults.outages import BRIEF_OUTAGE, FAIL_JOURNAL, LONG_OUTAGE
 
 from .registry import mutation
 from .searches import Seeds

@@ -33,8 +33,8 @@ from bookkeeper.quorum.ensemble import GiveUp
 from bookkeeper.runtime import awake
 from bookkeeper.runtime.api import DiskUsage
 from bookkeeper.runtime.waiting.wait_queue import OneByOne
-from bookkeeper.simulation.workloads.ledgers.configuration import CANCELLING
-from bookkeeper.simulation.world.keyvalue import KeyValueState
+from tests.simulator.workloads.ledgers.configuration import CANCELLING
+from tests.simulator.world.keyvalue import KeyValueState
 
 from .registry import Stage, mutation
 from .searches import Seeds

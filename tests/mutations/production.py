@@ -5,8 +5,8 @@ from bookkeeper.bookie.repair.log_checks import LogChecks
 from bookkeeper.bookie.repair.unnoticed import UnnoticedGaps
 from bookkeeper.bookie.returned_disks import TakeBacks
 from bookkeeper.bookie.storage.storage import LedgerStorage
-from bookkeeper.simulation.faults.lasting import BAD_SECTOR, BOOKIE_AWAY, DISK_AWAY, MACHINE_DIES
-from bookkeeper.simulation.workloads.production.configuration import MOVE_PARTLY
+from tests.simulator.faults.lasting import BAD_SECTOR, BOOKIE_AWAY, DISK_AWAY, MACHINE_DIES
+from tests.simulator.workloads.production.configuration import MOVE_PARTLY
 from tests.support.substitutes import substitute_regardless
 
 from .registry import mutation

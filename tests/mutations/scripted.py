@@ -14,9 +14,9 @@ from bookkeeper.metadata.stores.records.store_client import StoreClient
 from bookkeeper.metadata.stores.records.underreplication import Lock
 from bookkeeper.protocol.messages import ReadRequest
 from bookkeeper.quorum.window import PendingWindow
-from bookkeeper.simulation.checkers.history import Violation
-from bookkeeper.simulation.world.network import SimulatedTransport
 from tests.simulation.test_empty_bookie import storage
+from tests.simulator.checkers.history import Violation
+from tests.simulator.world.network import SimulatedTransport
 from tests.support.storage import KEY, entry
 
 from .registry import Stage, mutation

@@ -22,12 +22,12 @@ from typing import Any, Protocol
 
 import pytest
 
-from bookkeeper.simulation.checkers.history import Violation
-from bookkeeper.simulation.runner import run_seed
-from bookkeeper.simulation.workloads.combined.configuration import draw_combined
-from bookkeeper.simulation.workloads.options import Options
 from tests.chaos.process import REPOSITORY
 from tests.simulation.scenario import play
+from tests.simulator.checkers.history import Violation
+from tests.simulator.runner import run_seed
+from tests.simulator.workloads.combined.configuration import draw_combined
+from tests.simulator.workloads.options import Options
 
 Applied = Callable[[], AbstractContextManager[None]]
 

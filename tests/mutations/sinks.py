@@ -12,7 +12,6 @@ import pytest
 from bookkeeper.errors import ServiceUnavailable
 from bookkeeper.metadata.tree import Delete
 from bookkeeper.namespace.namespace import Namespace
-from bookkeeper.simulation.workloads.presets import exactly_once
 from bookkeeper.spark.writing import committing, tasks
 from bookkeeper.spark.writing.appending import TaskAppender
 from bookkeeper.spark.writing.tasks import TaskResult, TaskWriter
@@ -22,6 +21,7 @@ from bookkeeper.streams.publishing.drafts import SegmentDraft
 from bookkeeper.streams.publishing.marker import Decision, Marker, PublishKey
 from bookkeeper.streams.publishing.staging import PART, Run, RunState
 from bookkeeper.streams.writing.writer import StreamWriter
+from tests.simulator.workloads.presets import exactly_once
 
 from .registry import mutation
 from .searches import Seeds

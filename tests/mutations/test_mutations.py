@@ -5,7 +5,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from bookkeeper.simulation.workloads.simulation import Report
+from tests.simulator.workloads.simulation import Report
 from tests.support.scale import scaled
 
 from . import autorecovery, searches

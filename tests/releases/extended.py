@@ -16,9 +16,9 @@ import bookkeeper
 import bookkeeper.config
 import bookkeeper.sync
 from bookkeeper.errors import NoSuchLedgerError
-from bookkeeper.simulation.workloads.broker.client import KafkaRecord, encode_batch, encode_records
 from bookkeeper.topics.acls import Acl, Acls, Operation, PatternType, Permission, ResourceType
 from bookkeeper.topics.catalog import Topics
+from tests.simulator.workloads.broker.client import KafkaRecord, encode_batch, encode_records
 from tests.support.waiting import until, wait_until
 
 from . import cluster

@@ -24,10 +24,10 @@ from bookkeeper.metadata.cluster_state.backup_status import read_statuses
 from bookkeeper.metadata.cluster_state.bookie_records import BookieRecords
 from bookkeeper.runtime.ports import PORTS_VARIABLE, free_port
 from bookkeeper.runtime.real import RealRuntime
-from bookkeeper.simulation.workloads.broker.client import KafkaRecord, encode_batch
 from bookkeeper.spark.launch import spark_session
 from bookkeeper.topics.acls import Acl, Operation, ResourceType
 from tests.long.kafka_load import PASSWORD, READER, WRITER
+from tests.simulator.workloads.broker.client import KafkaRecord, encode_batch
 from tests.support.tables import FORMATS, encoded
 from tests.support.waiting import until, wait_until
 

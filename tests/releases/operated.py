@@ -20,8 +20,8 @@ import bookkeeper.sync
 from bookkeeper.broker import Broker, BrokerConfiguration
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.runtime.real import RealRuntime
-from bookkeeper.simulation.workloads.broker.client import KafkaClient, KafkaRecord, encode_batch
 from bookkeeper.topics.catalog import Topics
+from tests.simulator.workloads.broker.client import KafkaClient, KafkaRecord, encode_batch
 from tests.support.waiting import wait_until
 
 from . import cluster

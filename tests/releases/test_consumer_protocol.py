@@ -11,9 +11,9 @@ import bookkeeper
 from bookkeeper.broker import Broker, BrokerConfiguration
 from bookkeeper.broker.errors import Code
 from bookkeeper.runtime.ports import free_port
-from bookkeeper.simulation.workloads.broker.client import KafkaClient
-from bookkeeper.simulation.workloads.broker.members import Member
 from bookkeeper.topics.errors import OldBrokerError
+from tests.simulator.workloads.broker.client import KafkaClient
+from tests.simulator.workloads.broker.members import Member
 
 from .record import extract
 

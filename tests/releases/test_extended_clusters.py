@@ -20,8 +20,8 @@ from bookkeeper.protocol.digest import master_key
 from bookkeeper.protocol.messages import Status
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.runtime.real import RealRuntime
-from bookkeeper.simulation.workloads.broker.client import encode_batch
 from bookkeeper.topics.acls import Acls
+from tests.simulator.workloads.broker.client import encode_batch
 from tests.support.bookie import RawClient, add
 
 from . import cluster, extended

@@ -12,11 +12,11 @@ import pytest
 import bookkeeper
 from bookkeeper.broker import Broker, BrokerConfiguration
 from bookkeeper.broker.errors import Code
-from bookkeeper.simulation.workloads.broker.client import KafkaClient, KafkaRecord
-from bookkeeper.simulation.workloads.broker.transactional import TransactionalProducer
 from bookkeeper.streams.formats.segment import Truncation
 from bookkeeper.testing.cluster import free_port
 from bookkeeper.topics.groups import replay
+from tests.simulator.workloads.broker.client import KafkaClient, KafkaRecord
+from tests.simulator.workloads.broker.transactional import TransactionalProducer
 from tests.unit.broker.test_transactions import send
 
 from .record import extract

@@ -18,8 +18,8 @@ from bookkeeper.client.wire import connection
 from bookkeeper.client.wire.add_channel import AddChannel, AddRoute
 from bookkeeper.client.wire.send_queue import SendQueue
 from bookkeeper.quorum.window import PendingWindow
-from bookkeeper.simulation.runner import run_seed
-from bookkeeper.simulation.world.network import SimulatedTransport
+from tests.simulator.runner import run_seed
+from tests.simulator.world.network import SimulatedTransport
 
 from . import test_slow_bookies as slow
 from .scenario import play

@@ -1,7 +1,7 @@
 """Scenarios whose bookies and clients use the etcd driver, with simulated members on the brokers' machines."""
 
-from bookkeeper.simulation.world.etcd import SimulatedEtcd
 from tests.simulation.scenario import Scenario
+from tests.simulator.world.etcd import SimulatedEtcd
 
 MEMBERS = ("k1", "k2", "k3")
 

@@ -14,8 +14,8 @@ from collections import Counter
 from pathlib import Path
 
 import bookkeeper
-from bookkeeper.simulation.runner import run_seed
-from bookkeeper.simulation.workloads.options import Options
+from tests.simulator.runner import run_seed
+from tests.simulator.workloads.options import Options
 
 PACKAGE = Path(bookkeeper.__file__).parent
 

@@ -23,10 +23,10 @@ from bookkeeper.client.reader import LedgerReader
 from bookkeeper.client.writer import LedgerWriter
 from bookkeeper.errors import LedgerClosedError, LedgerFencedError
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
-from bookkeeper.simulation.checkers.history import LedgerHistory, payload
-from bookkeeper.simulation.workloads.ledgers.programs import PASSWORD, recover_and_verify
-from bookkeeper.simulation.workloads.simulation import SHORT_TIMEOUTS, Simulation
-from bookkeeper.simulation.world.trace import TracePrinter
+from tests.simulator.checkers.history import LedgerHistory, payload
+from tests.simulator.workloads.ledgers.programs import PASSWORD, recover_and_verify
+from tests.simulator.workloads.simulation import SHORT_TIMEOUTS, Simulation
+from tests.simulator.world.trace import TracePrinter
 
 T = TypeVar("T")
 

@@ -1,8 +1,8 @@
-"""An alias of `python -m bookkeeper.simulation` for streams, in which `--scenario` selects the workload."""
+"""An alias of `python -m tests.simulator` for streams, in which `--scenario` selects the workload."""
 
 import sys
 
-from bookkeeper.simulation.__main__ import main
+from tests.simulator.__main__ import main
 
 RENAMED = {"--scenario": "--workload", "--processes": "--jobs"}
 

@@ -17,8 +17,8 @@ from bookkeeper.errors import LedgerFencedError
 from bookkeeper.metadata.api import UnderreplicationStore
 from bookkeeper.metadata.cluster_state.restores import Hold, RestoreRecords
 from bookkeeper.protocol.availability import decode_availability, encode_availability
-from bookkeeper.simulation.checkers.history import Violation
 from bookkeeper.types import LedgerState
+from tests.simulator.checkers.history import Violation
 
 from .healing import bad_copies, close, closed_ledgers, healers, names_in, skip_verification, until
 from .scenario import Scenario, play, power_off

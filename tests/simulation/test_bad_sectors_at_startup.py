@@ -9,8 +9,8 @@ import pytest
 from bookkeeper.bookie.storage.entry_log.format import HEADER_SIZE
 from bookkeeper.bookie.storage.index import rebuild
 from bookkeeper.errors import CorruptStorageError, NoEntryError
-from bookkeeper.simulation.world.disk import SECTOR
-from bookkeeper.simulation.world.world import SimulatedRuntime
+from tests.simulator.world.disk import SECTOR
+from tests.simulator.world.world import SimulatedRuntime
 
 from .scenario import play
 from .test_unreadable_logs import ENTRIES, LEDGERS, fill, logs, read, settings

@@ -6,10 +6,10 @@ from dataclasses import replace
 import pytest
 
 from bookkeeper.errors import AddEntryQuorumTimeoutError, LedgerRecoveryError
-from bookkeeper.simulation.checkers.history import Violation
-from bookkeeper.simulation.runner import run_seed
-from bookkeeper.simulation.workloads.options import Options
-from bookkeeper.simulation.world.network import SimulatedTransport
+from tests.simulator.checkers.history import Violation
+from tests.simulator.runner import run_seed
+from tests.simulator.workloads.options import Options
+from tests.simulator.world.network import SimulatedTransport
 from tests.support.scale import scaled
 
 from .scenario import play
@@ -20,7 +20,7 @@ V2_ADD = b"\x01"
 def test_no_reader_gets_wrong_bytes():
     reports = [run_seed(seed, Options(corrupt_network=True)) for seed in range(scaled(3, 40))]
     failed = {report.seed: report.violation for report in reports if report.violation}
-    assert not failed, "replay: python -m bookkeeper.simulation --corrupt-network --seed N"
+    assert not failed, "replay: python -m tests.simulator --corrupt-network --seed N"
     assert any("network: a bit was flipped" in report.seen for report in reports)
 
 

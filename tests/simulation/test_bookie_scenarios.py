@@ -19,8 +19,8 @@ from bookkeeper.errors import (
     LedgerClosedError,
     LedgerFencedError,
 )
-from bookkeeper.simulation.checkers.history import Violation
 from tests.mutations.registry import mutated
+from tests.simulator.checkers.history import Violation
 
 from .scenario import BOOKIES, Scenario, play, power_off, refused
 

@@ -1,4 +1,4 @@
-"""The `broker` workload. `python -m bookkeeper.simulation --workload broker` runs many more seeds."""
+"""The `broker` workload. `python -m tests.simulator --workload broker` runs many more seeds."""
 
 import asyncio
 from collections import Counter
@@ -11,11 +11,11 @@ from bookkeeper.broker.errors import Code, KafkaError
 from bookkeeper.broker.groups.consumer_group import ConsumerGroup
 from bookkeeper.broker.partitions import appender
 from bookkeeper.broker.partitions.partition import Partition
-from bookkeeper.simulation.runner import check_seed, run_seed
-from bookkeeper.simulation.workloads.options import Options
-from bookkeeper.simulation.workloads.presets.broker import BrokerWorkload
 from bookkeeper.streams.formats.producers import ProducerState
 from bookkeeper.streams.writing.segment_writer import SegmentWriter
+from tests.simulator.runner import check_seed, run_seed
+from tests.simulator.workloads.options import Options
+from tests.simulator.workloads.presets.broker import BrokerWorkload
 from tests.support.scale import scaled
 
 OPTIONS = Options("broker")

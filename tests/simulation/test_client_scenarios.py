@@ -25,9 +25,9 @@ from bookkeeper.errors import (
 )
 from bookkeeper.metadata.api import Mode
 from bookkeeper.metadata.stores.records.store import Table
-from bookkeeper.simulation.workloads.simulation import Died
-from bookkeeper.simulation.world.network import SimulatedTransport
 from bookkeeper.types import LedgerState
+from tests.simulator.workloads.simulation import Died
+from tests.simulator.world.network import SimulatedTransport
 
 from .scenario import BOOKIES, Scenario, play, power_off, refused
 

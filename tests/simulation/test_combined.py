@@ -4,14 +4,14 @@ import random
 
 import pytest
 
-from bookkeeper.simulation.__main__ import replay_command
-from bookkeeper.simulation.faults.lasting import LASTING
-from bookkeeper.simulation.faults.plan import KINDS
-from bookkeeper.simulation.runner import Summary, run_seed
-from bookkeeper.simulation.workloads.combined.configuration import FEATURES, draw_combined
-from bookkeeper.simulation.workloads.options import Options
-from bookkeeper.simulation.workloads.simulation import Report
-from bookkeeper.simulation.world.scans import INTERRUPTED, SEVERAL_PAGES
+from tests.simulator.__main__ import replay_command
+from tests.simulator.faults.lasting import LASTING
+from tests.simulator.faults.plan import KINDS
+from tests.simulator.runner import Summary, run_seed
+from tests.simulator.workloads.combined.configuration import FEATURES, draw_combined
+from tests.simulator.workloads.options import Options
+from tests.simulator.workloads.simulation import Report
+from tests.simulator.world.scans import INTERRUPTED, SEVERAL_PAGES
 from tests.support.scale import scaled
 
 COMBINED = Options("combined")

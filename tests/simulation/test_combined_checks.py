@@ -7,13 +7,13 @@ import pytest
 
 from bookkeeper.doctor.snapshot import EXAMPLES
 from bookkeeper.errors import MetadataError
-from bookkeeper.simulation.checkers.history import Violation
-from bookkeeper.simulation.faults.outages import LONG_OUTAGE
-from bookkeeper.simulation.workloads.combined import restores
-from bookkeeper.simulation.workloads.combined.liveness import Liveness
-from bookkeeper.simulation.workloads.combined.restores import Restorer
-from bookkeeper.simulation.workloads.planned_faults import PlannedFaults
-from bookkeeper.simulation.world.cluster import STORE
+from tests.simulator.checkers.history import Violation
+from tests.simulator.faults.outages import LONG_OUTAGE
+from tests.simulator.workloads.combined import restores
+from tests.simulator.workloads.combined.liveness import Liveness
+from tests.simulator.workloads.combined.restores import Restorer
+from tests.simulator.workloads.planned_faults import PlannedFaults
+from tests.simulator.world.cluster import STORE
 
 from .scenario import play
 

@@ -5,9 +5,9 @@ from itertools import count, islice
 
 import pytest
 
-from bookkeeper.simulation.runner import run_seed
-from bookkeeper.simulation.workloads.combined.configuration import draw_combined
-from bookkeeper.simulation.workloads.options import Options
+from tests.simulator.runner import run_seed
+from tests.simulator.workloads.combined.configuration import draw_combined
+from tests.simulator.workloads.options import Options
 from tests.support.scale import scaled
 
 COMPACTING = Options("combined", compacting=True)
@@ -23,7 +23,7 @@ def seeds_with(program):
 
 def passes(seed):
     violation = run_seed(seed, COMPACTING).violation
-    assert violation is None, f"replay: python -m bookkeeper.simulation --workload combined --compacting --seed {seed}"
+    assert violation is None, f"replay: python -m tests.simulator --workload combined --compacting --seed {seed}"
 
 
 @pytest.mark.parametrize("program", ["compactors", "keyed producers"])

@@ -6,9 +6,9 @@ next commit runs other seeds and would hide it.
 
 import pytest
 
-from bookkeeper.simulation.__main__ import replay_command
-from bookkeeper.simulation.runner import run_seed
-from bookkeeper.simulation.workloads.options import Options
+from tests.simulator.__main__ import replay_command
+from tests.simulator.runner import run_seed
+from tests.simulator.workloads.options import Options
 from tests.support.seeds import commit_seeds
 
 RUNS = {

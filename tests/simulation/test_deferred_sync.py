@@ -11,8 +11,8 @@ from bookkeeper.client.writable import WritableLedger
 from bookkeeper.client.writer import LedgerWriter
 from bookkeeper.errors import BookieUnavailableError, WriteError
 from bookkeeper.protocol.messages import V3
-from bookkeeper.simulation.checkers.history import Violation
 from bookkeeper.types import WriteFlag
+from tests.simulator.checkers.history import Violation
 
 from .scenario import BOOKIES, Scenario, play
 

@@ -11,8 +11,6 @@ from bookkeeper.autorecovery import manual
 from bookkeeper.errors import IllegalOpError, LockError, StreamConflictError, StreamNotFoundError
 from bookkeeper.metadata.api import ANY
 from bookkeeper.metadata.transactions import TreeTransaction
-from bookkeeper.simulation.workloads.simulation import Simulation
-from bookkeeper.simulation.workloads.streams.base import namespace_on
 from bookkeeper.streams.clock import ClusterClock
 from bookkeeper.streams.names.logs import Logs
 from bookkeeper.streams.retention.offloaded import Offloaded, OffloadIndex
@@ -20,6 +18,8 @@ from bookkeeper.streams.retention.truncation import Truncation
 from bookkeeper.streams.segments.ledgers import StreamLedgers
 from bookkeeper.streams.stream import Stream
 from tests.mutations.registry import mutated
+from tests.simulator.workloads.simulation import Simulation
+from tests.simulator.workloads.streams.base import namespace_on
 from tests.support.interleaving import before
 
 from .scenario import play

@@ -10,7 +10,7 @@ from bookkeeper.bookie.host import generations
 from bookkeeper.bookie.host.exit_code import ExitCode
 from bookkeeper.errors import InvalidCookieError
 from bookkeeper.metadata.stores.records.store import Table
-from bookkeeper.simulation.checkers.history import Violation
+from tests.simulator.checkers.history import Violation
 
 from .scenario import play, refused
 from .test_limbo import NEVER, in_limbo, restart, until_restored

@@ -9,7 +9,7 @@ from bookkeeper.bookie import bookie as bookie_module
 from bookkeeper.client.wire.identity import Target
 from bookkeeper.errors import BookKeeperError
 from bookkeeper.metadata.stores.records.store import Table
-from bookkeeper.simulation.checkers.history import Violation
+from tests.simulator.checkers.history import Violation
 
 from .scenario import play, refused
 from .test_limbo import NEW_DISKS, flagged, in_limbo, no_protection, restart, until_restored

@@ -10,8 +10,8 @@ from bookkeeper.metadata.stores.etcd.store import EtcdStore
 from bookkeeper.metadata.stores.identity import ClusterMismatch
 from bookkeeper.metadata.stores.records.store import Table
 from bookkeeper.metadata.tree import Check, Create, Delete, Write
-from bookkeeper.simulation.world.etcd import STALE_READ
 from tests.simulation.on_etcd import MEMBERS, play
+from tests.simulator.world.etcd import STALE_READ
 from tests.support.metadata_stores import ledger
 
 

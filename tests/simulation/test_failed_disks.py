@@ -9,9 +9,9 @@ from bookkeeper.bookie.disk_failures import MAX_RESTARTS
 from bookkeeper.bookie.host.exit_code import ExitCode
 from bookkeeper.bookie.storage.engines import DB, SORTED
 from bookkeeper.errors import BookKeeperError
-from bookkeeper.simulation.faults.data_loss import FAIL_DISK
-from bookkeeper.simulation.runner import run_seed
-from bookkeeper.simulation.workloads.options import Options
+from tests.simulator.faults.data_loss import FAIL_DISK
+from tests.simulator.runner import run_seed
+from tests.simulator.workloads.options import Options
 from tests.support.scale import scaled
 from tests.support.substitutes import substitute_regardless
 

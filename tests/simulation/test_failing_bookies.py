@@ -13,7 +13,7 @@ from bookkeeper.doctor.findings import Severity
 from bookkeeper.doctor.inspection import inspect_cluster
 from bookkeeper.errors import AddEntryQuorumTimeoutError, BookKeeperError, NotEnoughBookiesError, SecurityError
 from bookkeeper.metadata.stores.records.store import Table
-from bookkeeper.simulation.checkers.history import Violation
+from tests.simulator.checkers.history import Violation
 
 from .healing import close
 from .scenario import play

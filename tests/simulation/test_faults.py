@@ -2,12 +2,12 @@
 
 import pytest
 
-from bookkeeper.simulation.faults.lasting import LASTING
-from bookkeeper.simulation.faults.plan import KINDS, Group, Target, fault
-from bookkeeper.simulation.workloads.combined.configuration import draw_combined
-from bookkeeper.simulation.workloads.ledgers.configuration import draw
-from bookkeeper.simulation.workloads.options import Options
-from bookkeeper.simulation.world.world import World
+from tests.simulator.faults.lasting import LASTING
+from tests.simulator.faults.plan import KINDS, Group, Target, fault
+from tests.simulator.workloads.combined.configuration import draw_combined
+from tests.simulator.workloads.ledgers.configuration import draw
+from tests.simulator.workloads.options import Options
+from tests.simulator.world.world import World
 
 
 def test_every_registered_kind_is_chosen_by_some_option():

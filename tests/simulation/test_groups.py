@@ -8,11 +8,11 @@ from bookkeeper.metadata.stores.records.groups import ChangeGroups
 from bookkeeper.metadata.stores.records.ledgers import LedgerIds
 from bookkeeper.metadata.tree import ReadBatch
 from bookkeeper.quorum.recovery import LedgerRecovery
-from bookkeeper.simulation.runner import run_seed
-from bookkeeper.simulation.workloads.combined import streams
 from bookkeeper.streams.names import shared_reads
 from tests.mutations.groups import GROUPED
 from tests.mutations.searches import Seeds
+from tests.simulator.runner import run_seed
+from tests.simulator.workloads.combined import streams
 
 PATHS = {
     *(("ledgers.create", each) for each in ("LedgerExists", "StoreRefused", "retried")),

@@ -6,7 +6,7 @@ They are scripted, so that a change of the code cannot steer them away from thei
 
 import asyncio
 
-from bookkeeper.simulation.workloads.streams.base import namespace_on
+from tests.simulator.workloads.streams.base import namespace_on
 from tests.unit.broker.rig import simulated
 from tests.unit.broker.test_restored_transactions import back_up, lose_store
 from tests.unit.broker.test_transactions import end, fetched, producer, send

@@ -6,10 +6,10 @@ import dataclasses
 
 import pytest
 
-from bookkeeper.simulation.runner import run_seed
-from bookkeeper.simulation.workloads.ledgers.configuration import CANCELLING
-from bookkeeper.simulation.workloads.options import Options
-from bookkeeper.simulation.workloads.simulation import Report
+from tests.simulator.runner import run_seed
+from tests.simulator.workloads.ledgers.configuration import CANCELLING
+from tests.simulator.workloads.options import Options
+from tests.simulator.workloads.simulation import Report
 from tests.support.scale import scaled
 
 PROGRAMS = {"writers": 2, "followers": 2, "browsers": 1, "readers": 1}

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
-from bookkeeper.simulation.checkers.history import Violation
-from bookkeeper.simulation.checkers.metadata_states import check_step
-from bookkeeper.simulation.runner import run_seed
-from bookkeeper.simulation.workloads.options import Options
 from bookkeeper.types import BookieId, LedgerState
+from tests.simulator.checkers.history import Violation
+from tests.simulator.checkers.metadata_states import check_step
+from tests.simulator.runner import run_seed
+from tests.simulator.workloads.options import Options
 from tests.support.scale import scaled
 
 HEALING = Options(healing=True)

@@ -20,9 +20,9 @@ from bookkeeper.bookie.storage.storage import LedgerStorage
 from bookkeeper.errors import BookKeeperError
 from bookkeeper.metadata.api import MetadataDriver
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
-from bookkeeper.simulation.checkers.history import Violation
-from bookkeeper.simulation.world.options import DiskOptions
 from bookkeeper.types import BookieId
+from tests.simulator.checkers.history import Violation
+from tests.simulator.world.options import DiskOptions
 
 from .scenario import BOOKIES, Scenario, play, power_off, refused
 

@@ -8,9 +8,9 @@ from bookkeeper.administration.backup.export import write_backup
 from bookkeeper.administration.backup.files import read_lines
 from bookkeeper.metadata.cluster_state.backup_file import Header, Ledger, TreeNode
 from bookkeeper.metadata.stores.records.restores import Restores
-from bookkeeper.simulation.workloads.streams.base import namespace_on
 from bookkeeper.streams.formats.binding import Binding, encode_binding
 from bookkeeper.streams.formats.segment import decode_segment
+from tests.simulator.workloads.streams.base import namespace_on
 
 from .scenario import play
 

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from bookkeeper.bookie import bookie as bookie_module
-from bookkeeper.simulation.faults.data_loss import LOSE_DISK, LOSE_UNSYNCED
-from bookkeeper.simulation.runner import run_seed
-from bookkeeper.simulation.workloads.options import Options
+from tests.simulator.faults.data_loss import LOSE_DISK, LOSE_UNSYNCED
+from tests.simulator.runner import run_seed
+from tests.simulator.workloads.options import Options
 from tests.support.scale import scaled
 
 

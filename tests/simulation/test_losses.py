@@ -16,7 +16,7 @@ from bookkeeper.doctor.inspection import inspect_cluster
 from bookkeeper.errors import BookKeeperError
 from bookkeeper.metadata.cluster_state.lost_entries import lost_entries
 from bookkeeper.metadata.stores.records.store import Table
-from bookkeeper.simulation.checkers.history import payload
+from tests.simulator.checkers.history import payload
 
 from .healing import close, closed_ledgers, healers, names_in
 from .scenario import BOOKIES, play, refused

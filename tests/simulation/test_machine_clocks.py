@@ -10,8 +10,8 @@ from bookkeeper.client import clocks
 from bookkeeper.client.clocks import Offset, Votes
 from bookkeeper.doctor.checks import run_checks
 from bookkeeper.doctor.inspection import inspect_cluster
-from bookkeeper.simulation.workloads.streams.base import namespace_on
 from bookkeeper.streams.retention import truncation
+from tests.simulator.workloads.streams.base import namespace_on
 
 from .healing import closed_ledgers, healers, names_in
 from .test_machines import LONE, join, members, moved_off, on_machines, start, stop

@@ -12,9 +12,9 @@ import pytest
 from bookkeeper import RetentionMode, RetentionPolicy, StreamPolicy
 from bookkeeper.broker.errors import Code
 from bookkeeper.metadata.stores.records.store import Table
-from bookkeeper.simulation.workloads.broker.client import KafkaRecord
-from bookkeeper.simulation.workloads.production.timeline import Timeline
 from bookkeeper.streams.publishing.publisher import Publisher
+from tests.simulator.workloads.broker.client import KafkaRecord
+from tests.simulator.workloads.production.timeline import Timeline
 from tests.unit.broker.rig import simulated
 from tests.unit.broker.test_group_metrics import series
 from tests.unit.broker.test_transactions import producer

@@ -17,8 +17,8 @@ from bookkeeper.errors import BookKeeperError
 from bookkeeper.metadata.cluster_state.restores import RestoreRecords
 from bookkeeper.metadata.stores.records.store import Table
 from bookkeeper.metadata.stores.records.underreplication import Lock
-from bookkeeper.simulation.checkers.history import Violation
 from tests.mutations.registry import mutated
+from tests.simulator.checkers.history import Violation
 from tests.support.interleaving import before
 
 from .healing import bad_copies, close, closed_ledgers, healers, names_in

@@ -12,8 +12,8 @@ import pytest
 from bookkeeper import Codec, StreamPolicy
 from bookkeeper.errors import NoSuchRecord, RecordExists
 from bookkeeper.metadata.tree import Create, Delete
-from bookkeeper.simulation.workloads.streams.base import namespace_on
 from bookkeeper.streams.sweeping import sweep
+from tests.simulator.workloads.streams.base import namespace_on
 from tests.support.scale import scaled
 from tests.unit.streams.test_sweeping import paths
 

@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 from bookkeeper import BookKeeperError, Position, TruncatedError
-from bookkeeper.simulation.workloads.simulation import Simulation
-from bookkeeper.simulation.workloads.streams.base import namespace_on
 from bookkeeper.streams.reading.segment_list import missing_ids, retained
 from bookkeeper.streams.stream import Stream
+from tests.simulator.workloads.simulation import Simulation
+from tests.simulator.workloads.streams.base import namespace_on
 from tests.support.archives import write_file
 from tests.support.scale import scaled
 

@@ -12,12 +12,12 @@ from bookkeeper.metadata.cluster_state.bookie_records import BookieRecords
 from bookkeeper.protocol import v3
 from bookkeeper.protocol.digest import master_key
 from bookkeeper.protocol.messages import AddRequest, Flags
-from bookkeeper.simulation.checkers.history import Violation
-from bookkeeper.simulation.faults.data_loss import FORMAT
-from bookkeeper.simulation.runner import run_seed
-from bookkeeper.simulation.workloads.ledgers.programs import PASSWORD
-from bookkeeper.simulation.workloads.options import Options
-from bookkeeper.simulation.world.stale_reads import STALE_READ
+from tests.simulator.checkers.history import Violation
+from tests.simulator.faults.data_loss import FORMAT
+from tests.simulator.runner import run_seed
+from tests.simulator.workloads.ledgers.programs import PASSWORD
+from tests.simulator.workloads.options import Options
+from tests.simulator.world.stale_reads import STALE_READ
 from tests.support.scale import scaled
 
 from .scenario import BOOKIES, play, refused
@@ -33,7 +33,7 @@ def test_random_runs_with_replaced_bookies_and_stale_reads():
         if len(reports) >= scaled(2, 30) and any(FORMAT in report.injected for report in reports):
             break
     failed = {report.seed: report.violation for report in reports if report.violation}
-    assert not failed, "replay: python -m bookkeeper.simulation --replacing --stale-reads --seed N"
+    assert not failed, "replay: python -m tests.simulator --replacing --stale-reads --seed N"
     assert any(FORMAT in report.injected for report in reports)
 
 

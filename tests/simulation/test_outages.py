@@ -13,7 +13,7 @@ from bookkeeper.errors import BookKeeperError
 from bookkeeper.metadata.cluster_state.bookie_records import BookieRecords
 from bookkeeper.metadata.stores.records.ledgers import ledger_key
 from bookkeeper.metadata.stores.records.store import Table
-from bookkeeper.simulation.workloads.ledgers.programs import eventually
+from tests.simulator.workloads.ledgers.programs import eventually
 
 from .scenario import BOOKIES, play
 

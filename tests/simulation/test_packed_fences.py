@@ -23,12 +23,12 @@ from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.protocol import messages as m
 from bookkeeper.protocol import v3
 from bookkeeper.runtime import steps
-from bookkeeper.simulation.faults.data_loss import FORMAT
-from bookkeeper.simulation.runner import run_seed
-from bookkeeper.simulation.workloads.planned_faults import PACKING
-from bookkeeper.simulation.workloads.simulation import Died
-from bookkeeper.simulation.world.disk import MachineCrashed
 from tests.mutations.searches import Seeds
+from tests.simulator.faults.data_loss import FORMAT
+from tests.simulator.runner import run_seed
+from tests.simulator.workloads.planned_faults import PACKING
+from tests.simulator.workloads.simulation import Died
+from tests.simulator.world.disk import MachineCrashed
 from tests.support.bookie import DIGEST, KEY, PASSWORD, RawClient, add, fence, read
 from tests.support.scale import scaled
 

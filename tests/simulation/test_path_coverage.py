@@ -5,8 +5,8 @@ The tests observe results, messages and traces, or look functions up by file, so
 
 import pytest
 
-from bookkeeper.simulation.runner import run_seed
-from bookkeeper.simulation.workloads.options import Options
+from tests.simulator.runner import run_seed
+from tests.simulator.workloads.options import Options
 
 from .path_coverage import PACKAGE, READ_PATHS, functions_in, traced_run
 

@@ -11,7 +11,7 @@ import pytest
 from bookkeeper.autorecovery.copying.copy import Copier
 from bookkeeper.autorecovery.fragments import Fragment
 from bookkeeper.client.placement.resolver import DNSToSwitchMapping
-from bookkeeper.simulation.checkers.history import Violation
+from tests.simulator.checkers.history import Violation
 
 from .healing import Healer, bad_copies, closed_ledgers, skip_verification, until
 from .scenario import Scenario, play, power_off

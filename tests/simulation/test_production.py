@@ -6,14 +6,14 @@ import random
 import pytest
 
 from bookkeeper.config import ServerConfiguration
-from bookkeeper.simulation.__main__ import _parser, options_of, replay_command
-from bookkeeper.simulation.faults.lasting import LASTING
-from bookkeeper.simulation.runner import run_seed
-from bookkeeper.simulation.workloads.options import Options
-from bookkeeper.simulation.workloads.production.configuration import PROCEDURES, draw_deployment, draw_incidents
-from bookkeeper.simulation.workloads.production.timeline import Timeline
-from bookkeeper.simulation.workloads.production.workload import ProductionWorkload, is_production
-from bookkeeper.simulation.workloads.simulation import Simulation
+from tests.simulator.__main__ import _parser, options_of, replay_command
+from tests.simulator.faults.lasting import LASTING
+from tests.simulator.runner import run_seed
+from tests.simulator.workloads.options import Options
+from tests.simulator.workloads.production.configuration import PROCEDURES, draw_deployment, draw_incidents
+from tests.simulator.workloads.production.timeline import Timeline
+from tests.simulator.workloads.production.workload import ProductionWorkload, is_production
+from tests.simulator.workloads.simulation import Simulation
 from tests.support.scale import scaled
 
 PRODUCTION = Options("combined", production=True)

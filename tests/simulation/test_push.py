@@ -9,10 +9,10 @@ from bookkeeper.bookie.server.service import RequestService
 from bookkeeper.errors import ClientClosedError, NoSuchLedgerOnMetadataError
 from bookkeeper.protocol import push
 from bookkeeper.protocol.messages import AuthRequest
-from bookkeeper.simulation.checkers.history import payload
-from bookkeeper.simulation.checkers.wire import NOTICED, PUSHED
-from bookkeeper.simulation.workloads.ledgers.programs import PASSWORD
 from bookkeeper.types import WriteFlag
+from tests.simulator.checkers.history import payload
+from tests.simulator.checkers.wire import NOTICED, PUSHED
+from tests.simulator.workloads.ledgers.programs import PASSWORD
 
 from .scenario import play
 

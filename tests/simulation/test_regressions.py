@@ -9,12 +9,12 @@ import asyncio
 
 import pytest
 
-from bookkeeper.simulation.checkers.wire import BookiePromises
-from bookkeeper.simulation.workloads.presets.base import Preset
-from bookkeeper.simulation.workloads.simulation import Simulation
-from bookkeeper.simulation.workloads.streams.base import PATH, CrashableLedgers, namespace_of
 from bookkeeper.streams.errors import StagingLostError
 from bookkeeper.streams.segments.ledgers import StreamLedgers
+from tests.simulator.checkers.wire import BookiePromises
+from tests.simulator.workloads.presets.base import Preset
+from tests.simulator.workloads.simulation import Simulation
+from tests.simulator.workloads.streams.base import PATH, CrashableLedgers, namespace_of
 
 from .healing import bad_copies, close, healers
 from .scenario import play

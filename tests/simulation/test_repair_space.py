@@ -15,7 +15,7 @@ from bookkeeper.doctor.inspection import inspect_cluster
 from bookkeeper.metadata.cluster_state.rebalance_status import RebalanceStatus, status_path
 from bookkeeper.metadata.cluster_state.restores import Hold, RestoreRecords
 from bookkeeper.runtime.api import DiskUsage
-from bookkeeper.simulation.world.disk import SimulatedFiles, Volume
+from tests.simulator.world.disk import SimulatedFiles, Volume
 
 from .healing import bad_copies, closed_ledgers, healers, names_in
 from .scenario import play

@@ -5,11 +5,11 @@ import asyncio
 import pytest
 
 from bookkeeper import RetentionMode, RetentionPolicy
-from bookkeeper.simulation.workloads.streams.base import namespace_on
 from bookkeeper.streams.formats.segment import SegmentMetadata
 from bookkeeper.streams.retention.ages import RESOLUTION, with_safe_times, with_sighting
 from bookkeeper.streams.segments.intents import RecordedLedgers
 from tests.simulation.scenario import play
+from tests.simulator.workloads.streams.base import namespace_on
 
 YEAR_MS = 365 * 86_400_000
 POLICY = RetentionPolicy(RetentionMode.AUTO, max_age=30)

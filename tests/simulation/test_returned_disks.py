@@ -14,8 +14,8 @@ from bookkeeper.bookie.storage.engines import DB, ENGINES, SORTED
 from bookkeeper.bookie.storage.gc.store_guard import StoreGuard
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.errors import ConfigurationError
-from bookkeeper.simulation.world.disk import Volume
 from bookkeeper.types import BookieId
+from tests.simulator.world.disk import Volume
 from tests.support.scale import first_in_gate, scaled
 from tests.support.substitutes import substitute_regardless
 

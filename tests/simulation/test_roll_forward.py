@@ -36,7 +36,6 @@ from bookkeeper.metadata.stores.memory import MemoryDriver
 from bookkeeper.metadata.stores.records.store import Table
 from bookkeeper.protocol.availability import decode_availability, encode_availability
 from bookkeeper.restoring.ledgers import HeldLedgers
-from bookkeeper.simulation.workloads.streams.base import namespace_of
 from bookkeeper.streams.formats.binding import Binding, encode_binding
 from bookkeeper.streams.formats.keyed import Codec
 from bookkeeper.streams.named_segments import NamedSegments
@@ -48,6 +47,7 @@ from bookkeeper.streams.segments import receipts
 from bookkeeper.streams.stream import Stream
 from bookkeeper.topics.acls import Operation
 from bookkeeper.topics.catalog import Topics
+from tests.simulator.workloads.streams.base import namespace_of
 from tests.support.archives import files_in, offload
 
 from .scenario import play

@@ -27,10 +27,10 @@ from bookkeeper.metadata.cluster_state.backup_status import (
 from bookkeeper.metadata.cluster_state.restores import RestoreRecords
 from bookkeeper.metadata.stores.memory import MemoryDriver
 from bookkeeper.metadata.stores.records.store import StoreRefused, Table
-from bookkeeper.simulation.workloads.simulation import Simulation
-from bookkeeper.simulation.world.cluster import STORE
-from bookkeeper.simulation.world.disk import Volume
 from bookkeeper.streams.formats.binding import Binding, encode_binding
+from tests.simulator.workloads.simulation import Simulation
+from tests.simulator.world.cluster import STORE
+from tests.simulator.world.disk import Volume
 
 URI, DIRECTORY, INTERVAL = "memory://simulation", "/data/backups", schedule.DEFAULT_INTERVAL_SECONDS
 LEDGERS, STREAMS = 40, 12

@@ -12,13 +12,13 @@ import pytest
 
 from bookkeeper import WritePolicy
 from bookkeeper.metadata.cluster_state.format_level import mark_new_cluster
-from bookkeeper.simulation.workloads.broker.brokers import SimulatedBrokers
-from bookkeeper.simulation.workloads.broker.client import KafkaRecord, encode_batch
-from bookkeeper.simulation.workloads.broker.transactional import TransactionalProducer
-from bookkeeper.simulation.workloads.streams.base import namespace_on
-from bookkeeper.simulation.world.options import NetworkOptions, WorkerOptions, WorldOptions
 from bookkeeper.topics.upgrade import upgrade_namespace
 from tests.simulation.on_etcd import MEMBERS, play
+from tests.simulator.workloads.broker.brokers import SimulatedBrokers
+from tests.simulator.workloads.broker.client import KafkaRecord, encode_batch
+from tests.simulator.workloads.broker.transactional import TransactionalProducer
+from tests.simulator.workloads.streams.base import namespace_on
+from tests.simulator.world.options import NetworkOptions, WorkerOptions, WorldOptions
 
 ROUND_TRIP = 0.02
 OPTIONS = WorldOptions(NetworkOptions(ROUND_TRIP / 2, 0, 0, 0, 0), workers=WorkerOptions(1e-6, 0, 0, 0))

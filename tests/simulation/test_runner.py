@@ -8,13 +8,13 @@ from dataclasses import replace
 
 import pytest
 
-from bookkeeper.simulation import crashes, workloads
-from bookkeeper.simulation.__main__ import _parser, main, options_of, replay_command
-from bookkeeper.simulation.runner import Summary, run_seed, shrink
-from bookkeeper.simulation.workloads import WORKLOADS
-from bookkeeper.simulation.workloads.ledgers.configuration import CANCELLING
-from bookkeeper.simulation.workloads.options import Options
-from bookkeeper.simulation.workloads.planned_faults import PlannedFaults
+from tests.simulator import crashes, workloads
+from tests.simulator.__main__ import _parser, main, options_of, replay_command
+from tests.simulator.runner import Summary, run_seed, shrink
+from tests.simulator.workloads import WORKLOADS
+from tests.simulator.workloads.ledgers.configuration import CANCELLING
+from tests.simulator.workloads.options import Options
+from tests.simulator.workloads.planned_faults import PlannedFaults
 
 
 @pytest.mark.parametrize(
@@ -33,7 +33,7 @@ from bookkeeper.simulation.workloads.planned_faults import PlannedFaults
 def test_the_command_has_the_options_of_the_run(options: Options) -> None:
     python, _, module, *words = shlex.split(replay_command(options) + "7")
     arguments = _parser().parse_args(words)
-    assert (python, module, arguments.seed) == ("python", "bookkeeper.simulation", 7)
+    assert (python, module, arguments.seed) == ("python", "tests.simulator", 7)
     assert options_of(arguments) == options
 
 

@@ -15,10 +15,10 @@ from bookkeeper.config import ServerConfiguration
 from bookkeeper.errors import NoSuchLedgerOnMetadataError
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.protocol.messages import ReadRequest, Status
-from bookkeeper.simulation.checkers.replicas import find_corrupt_replicas
-from bookkeeper.simulation.runner import run_seed
-from bookkeeper.simulation.workloads.options import Options
 from bookkeeper.types import BookieId
+from tests.simulator.checkers.replicas import find_corrupt_replicas
+from tests.simulator.runner import run_seed
+from tests.simulator.workloads.options import Options
 from tests.support.scale import scaled
 
 from .scenario import Scenario, play, power_off

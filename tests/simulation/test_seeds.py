@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from bookkeeper.simulation.runner import run_seed
+from tests.simulator.runner import run_seed
 from tests.support.scale import scaled
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from bookkeeper.simulation.runner import check_seed
-from bookkeeper.simulation.workloads.options import Options
 from tests.mutations.sinks import commits_fail_after_publishing
+from tests.simulator.runner import check_seed
+from tests.simulator.workloads.options import Options
 from tests.support.scale import scaled
 
 

@@ -15,8 +15,8 @@ from bookkeeper.doctor.checks import run_checks
 from bookkeeper.doctor.inspection import inspect_status
 from bookkeeper.protocol.messages import GetListOfEntriesRequest
 from bookkeeper.quorum.lag import Lag, Sample
-from bookkeeper.simulation.world.cluster import STORE
 from bookkeeper.types import WriteFlag
+from tests.simulator.world.cluster import STORE
 
 from .healing import Healer, bad_copies
 from .scenario import BOOKIES, Scenario

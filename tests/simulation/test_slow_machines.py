@@ -13,8 +13,8 @@ from bookkeeper.doctor.checks import run_checks
 from bookkeeper.doctor.inspection import inspect_status
 from bookkeeper.metadata.cluster_state.bookie_records import BookieRecords, SlowReport
 from bookkeeper.metadata.cluster_state.observations import Observation
-from bookkeeper.simulation.workloads.broker.brokers import SETTINGS
-from bookkeeper.simulation.workloads.streams.base import namespace_on
+from tests.simulator.workloads.broker.brokers import SETTINGS
+from tests.simulator.workloads.streams.base import namespace_on
 
 from .healing import Healer, bad_copies
 from .scenario import BOOKIES, Scenario

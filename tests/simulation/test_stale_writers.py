@@ -6,8 +6,8 @@ import pytest
 
 from bookkeeper.administration import Admin
 from bookkeeper.errors import NotOwnerError
-from bookkeeper.simulation.workloads.streams.base import namespace_on
-from bookkeeper.simulation.world.cluster import STORE
+from tests.simulator.workloads.streams.base import namespace_on
+from tests.simulator.world.cluster import STORE
 
 from .scenario import BOOKIES, play, refused
 

@@ -3,8 +3,8 @@
 import pytest
 
 from bookkeeper.bookie.storage.engines import ENGINES
-from bookkeeper.simulation.runner import run_seed
-from bookkeeper.simulation.workloads.options import Options
+from tests.simulator.runner import run_seed
+from tests.simulator.workloads.options import Options
 from tests.support.scale import scaled
 
 

@@ -1,9 +1,9 @@
-"""The `delivery` workload. `python -m bookkeeper.simulation --workload delivery` runs many more seeds."""
+"""The `delivery` workload. `python -m tests.simulator --workload delivery` runs many more seeds."""
 
 from collections import Counter
 
-from bookkeeper.simulation.runner import check_seed
-from bookkeeper.simulation.workloads.options import Options
+from tests.simulator.runner import check_seed
+from tests.simulator.workloads.options import Options
 from tests.support.scale import scaled
 
 

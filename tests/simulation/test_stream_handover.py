@@ -7,9 +7,9 @@ import pytest
 from bookkeeper import LockError, NotOwnerError, StreamClosedError, Visibility, WritePolicy
 from bookkeeper.doctor.namespaces import streams as doctor
 from bookkeeper.errors import BookKeeperError
-from bookkeeper.simulation.workloads.streams.base import namespace_on
-from bookkeeper.simulation.world.cluster import STORE
 from tests.simulation.scenario import play
+from tests.simulator.workloads.streams.base import namespace_on
+from tests.simulator.world.cluster import STORE
 
 MANUAL = WritePolicy(visibility=Visibility.MANUAL)
 

@@ -12,13 +12,13 @@ import pytest
 from bookkeeper.errors import BookKeeperError, NoSuchLedgerOnMetadataError, NotOwnerError
 from bookkeeper.metadata.api import ANY
 from bookkeeper.metadata.tree import Check, Operation, Write, Written
-from bookkeeper.simulation.workloads.streams.base import PATH, namespace_of
 from bookkeeper.streams import maintenance
 from bookkeeper.streams.names.head import LogHead
 from bookkeeper.streams.names.lock import LogLock
 from bookkeeper.streams.policies.writing import WritePolicy
 from bookkeeper.streams.segments.intents import INTENTS
 from tests.simulation.scenario import Scenario, play
+from tests.simulator.workloads.streams.base import PATH, namespace_of
 from tests.support.dying_tree import DyingTree, Life
 
 POLICY = WritePolicy(buffer_bytes=0)

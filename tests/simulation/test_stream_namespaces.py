@@ -9,11 +9,11 @@ import pytest
 
 from bookkeeper.errors import BookKeeperError
 from bookkeeper.namespace.namespace import Namespace
-from bookkeeper.simulation.workloads.simulation import Died
-from bookkeeper.simulation.workloads.streams.base import PATH, namespace_of
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.policies.writing import WritePolicy
 from tests.simulation.scenario import Scenario, play
+from tests.simulator.workloads.simulation import Died
+from tests.simulator.workloads.streams.base import PATH, namespace_of
 
 POLICY = WritePolicy(buffer_bytes=200, roll_records=40)
 

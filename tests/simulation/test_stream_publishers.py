@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from bookkeeper.simulation.runner import check_seed
-from bookkeeper.simulation.workloads.options import Options
+from tests.simulator.runner import check_seed
+from tests.simulator.workloads.options import Options
 from tests.support.scale import scaled
 
 

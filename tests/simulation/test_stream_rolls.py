@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 from bookkeeper import WritePolicy
-from bookkeeper.simulation.workloads.streams.base import namespace_on
-from bookkeeper.simulation.world.cluster import STORE
 from tests.simulation.scenario import play
 from tests.simulation.test_stream_handover import read_all
+from tests.simulator.workloads.streams.base import namespace_on
+from tests.simulator.world.cluster import STORE
 
 
 async def open_with_slow_store(s, options=None, **policy):

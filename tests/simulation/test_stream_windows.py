@@ -2,10 +2,10 @@
 
 import pytest
 
-from bookkeeper.simulation.runner import check_seed
-from bookkeeper.simulation.workloads.options import Options
 from bookkeeper.streams.names import windows
 from bookkeeper.streams.names.segments import SegmentList
+from tests.simulator.runner import check_seed
+from tests.simulator.workloads.options import Options
 from tests.support.scale import scaled
 
 

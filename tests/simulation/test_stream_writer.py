@@ -6,13 +6,13 @@ import pytest
 
 from bookkeeper import RetentionMode, RetentionPolicy, StreamPolicy, Visibility, WritePolicy
 from bookkeeper.errors import BookKeeperError, NotEnoughBookiesError, NotOwnerError
-from bookkeeper.simulation.runner import check_seed
-from bookkeeper.simulation.workloads.options import Options
-from bookkeeper.simulation.workloads.presets.writers import expire_session, fence, records_of
-from bookkeeper.simulation.workloads.streams.base import namespace_on
 from bookkeeper.streams.errors import TransmitError
 from bookkeeper.streams.writing.sender import Sender
 from tests.simulation.scenario import BOOKIES, play
+from tests.simulator.runner import check_seed
+from tests.simulator.workloads.options import Options
+from tests.simulator.workloads.presets.writers import expire_session, fence, records_of
+from tests.simulator.workloads.streams.base import namespace_on
 from tests.support.scale import scaled
 
 

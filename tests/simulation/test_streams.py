@@ -6,12 +6,12 @@ from itertools import count
 
 import pytest
 
-from bookkeeper.simulation.workloads.simulation import Died
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.policies.writing import WritePolicy
 from bookkeeper.streams.reading.reader import StreamReader
 from bookkeeper.streams.writing.writer import StreamWriter, open_writer
 from tests.simulation.scenario import Scenario, play
+from tests.simulator.workloads.simulation import Died
 from tests.support.scale import scaled
 from tests.support.segment_store import MemorySegmentStore, Records
 

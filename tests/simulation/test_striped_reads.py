@@ -7,7 +7,7 @@ import pytest
 
 from bookkeeper.bookie.server.reads import ReadPath
 from bookkeeper.client.wire.batch_support import STRIPE_RETRY_SECONDS
-from bookkeeper.simulation.checkers.history import payload
+from tests.simulator.checkers.history import payload
 
 from .scenario import play
 from .test_empty_bookie import members

@@ -2,8 +2,8 @@
 
 import pytest
 
-from bookkeeper.simulation.runner import run_seed
-from bookkeeper.simulation.workloads.options import Options
+from tests.simulator.runner import run_seed
+from tests.simulator.workloads.options import Options
 
 OPTIONS = Options("combined", transacting=True, production=False)
 

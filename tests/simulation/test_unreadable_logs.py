@@ -13,7 +13,7 @@ from bookkeeper.bookie.storage.index_files.catalog import CATALOG
 from bookkeeper.doctor.checks import run_checks
 from bookkeeper.doctor.inspection import inspect_cluster
 from bookkeeper.errors import NoEntryError
-from bookkeeper.simulation.world import disk as disk_module
+from tests.simulator.world import disk as disk_module
 from tests.support.scale import first_in_gate
 
 from .healing import close

@@ -9,7 +9,7 @@ import pytest
 
 from bookkeeper.protocol import v2, v3
 from bookkeeper.protocol.messages import V2, V3, Flags, ReadRequest, ReadResponse, Status
-from bookkeeper.simulation.checkers.wire import WireTap
+from tests.simulator.checkers.wire import WireTap
 
 KEY = bytes(20)
 

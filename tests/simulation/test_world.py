@@ -10,8 +10,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from bookkeeper.simulation.world.disk import MachineCrashed
-from bookkeeper.simulation.world.world import World
+from tests.simulator.world.disk import MachineCrashed
+from tests.simulator.world.world import World
 
 
 @pytest.fixture(autouse=True)

@@ -6,8 +6,8 @@ import errno
 
 import pytest
 
-from bookkeeper.simulation.world.disk import SECTOR, Volume
-from bookkeeper.simulation.world.world import World
+from tests.simulator.world.disk import SECTOR, Volume
+from tests.simulator.world.world import World
 
 
 def store(files, path, data=b"x"):

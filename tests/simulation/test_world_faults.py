@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 
 from bookkeeper.errors import CorruptStorageError
-from bookkeeper.simulation.workloads.ledgers.cancellation import CancelAt, suspension_point
-from bookkeeper.simulation.workloads.ledgers.configuration import draw
-from bookkeeper.simulation.workloads.options import Options
-from bookkeeper.simulation.world.loop import ResumeOrder, Runaway
-from bookkeeper.simulation.world.network import WINDOW
-from bookkeeper.simulation.world.world import SimulatedRuntime, World
+from tests.simulator.workloads.ledgers.cancellation import CancelAt, suspension_point
+from tests.simulator.workloads.ledgers.configuration import draw
+from tests.simulator.workloads.options import Options
+from tests.simulator.world.loop import ResumeOrder, Runaway
+from tests.simulator.world.network import WINDOW
+from tests.simulator.world.world import SimulatedRuntime, World
 
 from .test_world import Collect, connect, echo_world
 

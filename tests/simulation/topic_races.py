@@ -12,9 +12,6 @@ import pytest
 
 from bookkeeper.errors import BookKeeperError, ServiceUnavailable
 from bookkeeper.metadata.cluster_state.format_level import mark_new_cluster
-from bookkeeper.simulation.checkers.history import Violation
-from bookkeeper.simulation.workloads.simulation import Died
-from bookkeeper.simulation.workloads.streams.base import namespace_of
 from bookkeeper.streams import removal
 from bookkeeper.streams.formats.binding import Binding, encode_binding
 from bookkeeper.streams.names.namespaces import bind
@@ -23,6 +20,9 @@ from bookkeeper.streams.segments.receipts import RECEIPT_KEY
 from bookkeeper.topics import changes, deletions
 from bookkeeper.topics.requests import NewTopic, TopicRequests
 from bookkeeper.topics.topic import described_topic
+from tests.simulator.checkers.history import Violation
+from tests.simulator.workloads.simulation import Died
+from tests.simulator.workloads.streams.base import namespace_of
 
 from .scenario import play
 from .test_roll_forward import URI, Site

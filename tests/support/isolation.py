@@ -46,7 +46,7 @@ def pytest_collection():
 
 
 def _simulated_runs():
-    loop = sys.modules.get("bookkeeper.simulation.world.loop")
+    loop = sys.modules.get("tests.simulator.world.loop")
     return loop.SimulatedLoop.disposed if loop else 0
 
 

@@ -10,8 +10,8 @@ from bookkeeper.bookie.journal.format import JournalRecord, entry_prefix
 from bookkeeper.bookie.journal.journal import Journal
 from bookkeeper.bookie.journal.last_mark import LogMark, MarkFiles
 from bookkeeper.config import ServerConfiguration
-from bookkeeper.simulation.world.disk import MachineCrashed, SimulatedFiles
-from bookkeeper.simulation.world.world import World
+from tests.simulator.world.disk import MachineCrashed, SimulatedFiles
+from tests.simulator.world.world import World
 from tests.support.java_journal import entry
 
 T = TypeVar("T")

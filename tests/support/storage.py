@@ -16,8 +16,8 @@ from bookkeeper.config import ServerConfiguration
 from bookkeeper.protocol.batches import AddBatch
 from bookkeeper.runtime import Runtime
 from bookkeeper.runtime.real import RealRuntime
-from bookkeeper.simulation.world.disk import MachineCrashed
-from bookkeeper.simulation.world.world import World
+from tests.simulator.world.disk import MachineCrashed
+from tests.simulator.world.world import World
 
 T = TypeVar("T")
 

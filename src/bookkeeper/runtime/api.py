@@ -2,7 +2,7 @@
 
 Everything that a bookie or client does to the world outside its own memory goes through a `Runtime`:
 clock, randomness, network, files, the key-value index, blocking work on background threads. There are two:
-`RealRuntime` (this package) and the simulated one (`bookkeeper.simulation`), which runs a whole cluster in
+`RealRuntime` (this package) and the simulated one (`tests.simulator`), which runs a whole cluster in
 one process and in virtual time, from a seed. Nothing else in the package may import `time`, `random`,
 `socket`, `threading` or open a file; a test enforces it.
 

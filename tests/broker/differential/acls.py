@@ -17,9 +17,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from bookkeeper.broker.principals import subject_name
 from bookkeeper.runtime.ports import free_port
-from bookkeeper.simulation.workloads.broker import client
 from bookkeeper.testing import EmbeddedCluster
 from bookkeeper.topics.acls import CLUSTER_NAME, OPERATIONS, Operation, PatternType, Permission, ResourceType
+from tests.simulator.workloads.broker import client
 from tests.support.certificates import Pki
 
 from ..java import VERSION

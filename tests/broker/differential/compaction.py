@@ -3,7 +3,7 @@
 import asyncio
 import random
 
-from bookkeeper.simulation.workloads.broker.client import produce_request, produce_result
+from tests.simulator.workloads.broker.client import produce_request, produce_result
 
 from .session import _fetch, _first, build_batch, records_from, whole_batches
 from .steps import LONG, TIME

@@ -5,7 +5,7 @@ The members ask for ranges, because the uniform assignor may choose any balanced
 
 import random
 
-from bookkeeper.simulation.workloads.broker.members import Member
+from tests.simulator.workloads.broker.members import Member
 
 from .session import _first
 from .steps import LONG, Step

@@ -2,7 +2,7 @@
 
 import random
 
-from bookkeeper.simulation.workloads.broker.client import produce_request
+from tests.simulator.workloads.broker.client import produce_request
 
 from .session import build_batch, records_from
 from .steps import LARGE, LONG, TIME, Step

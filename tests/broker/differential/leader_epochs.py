@@ -4,8 +4,8 @@ import asyncio
 from itertools import pairwise
 
 from bookkeeper.runtime.real import RealRuntime
-from bookkeeper.simulation.workloads.broker.client import KafkaClient
 from tests.chaos.process import until
+from tests.simulator.workloads.broker.client import KafkaClient
 
 from .steps import LONG
 

@@ -13,9 +13,9 @@ import lz4.frame
 
 from bookkeeper.broker.errors import Code
 from bookkeeper.broker.network.messages import KEYS, find_api
-from bookkeeper.simulation.workloads.broker import client
-from bookkeeper.simulation.workloads.broker.client import KafkaRecord, encode_batch, produce_request
 from bookkeeper.streams.stream import Stream
+from tests.simulator.workloads.broker import client
+from tests.simulator.workloads.broker.client import KafkaRecord, encode_batch, produce_request
 
 from .steps import LARGE, LONG, TIME, Step
 

@@ -13,8 +13,8 @@ from kafka.record.memory_records import MemoryRecords
 from bookkeeper.broker.errors import Code
 from bookkeeper.broker.network.messages import VERSIONS
 from bookkeeper.runtime.real import RealRuntime
-from bookkeeper.simulation.workloads.broker.client import KafkaClient, KafkaRecord, encode_batch
-from bookkeeper.simulation.workloads.broker.transactional import TransactionalProducer
+from tests.simulator.workloads.broker.client import KafkaClient, KafkaRecord, encode_batch
+from tests.simulator.workloads.broker.transactional import TransactionalProducer
 
 from .session import _fetch
 

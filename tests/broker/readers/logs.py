@@ -8,7 +8,7 @@ from typing import NamedTuple
 import confluent_kafka as ck
 
 from bookkeeper.broker.network.messages import VERSIONS
-from bookkeeper.simulation.workloads.broker.client import produce_request, produce_result
+from tests.simulator.workloads.broker.client import produce_request, produce_result
 
 from ..differential import consumer_groups
 from ..differential.compaction import History

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from bench.compare.clusters import SETTINGS, collection_seconds
 from bookkeeper.bookie.storage.gc.ledgers import LedgerCollector
 from bookkeeper.config import ServerConfiguration
-from bookkeeper.simulation.world.world import World
+from tests.simulator.world.world import World
 from tests.unit.bookie.storage.gc.test_ledgers import ME, FakeStore
 
 

@@ -13,7 +13,7 @@ from bookkeeper.bookie.journal.journal import Journal
 from bookkeeper.bookie.journal.last_mark import LogMark
 from bookkeeper.bookie.storage.storage import LedgerStorage
 from bookkeeper.errors import FatalBookieError, NoWritableLedgerDirError
-from bookkeeper.simulation.world.world import World
+from tests.simulator.world.world import World
 
 
 class FakeJournal:

@@ -7,11 +7,11 @@ import logging
 
 from bookkeeper.broker.errors import Code
 from bookkeeper.metadata.cluster_state.format_level import mark_new_cluster
-from bookkeeper.simulation.workloads.broker.brokers import SimulatedBrokers
-from bookkeeper.simulation.workloads.broker.client import KafkaRecord, encode_batch
-from bookkeeper.simulation.workloads.simulation import Simulation
-from bookkeeper.simulation.workloads.streams.base import namespace_on
 from bookkeeper.topics.catalog import Topics
+from tests.simulator.workloads.broker.brokers import SimulatedBrokers
+from tests.simulator.workloads.broker.client import KafkaRecord, encode_batch
+from tests.simulator.workloads.simulation import Simulation
+from tests.simulator.workloads.streams.base import namespace_on
 
 CLIENT = "client"
 

@@ -11,9 +11,9 @@ from bookkeeper.broker.access.authorizer import CLUSTER, GROUP, TOPIC, AclIndex
 from bookkeeper.broker.errors import Code
 from bookkeeper.broker.network.messages import VERSIONS
 from bookkeeper.errors import StreamMetadataError
-from bookkeeper.simulation.workloads.broker.client import produce_request
 from bookkeeper.topics.acls import Acl, AclFilter, Acls, Operation, PatternType, Permission, ResourceType
 from bookkeeper.topics.errors import OldBrokerError, TopicLimitError
+from tests.simulator.workloads.broker.client import produce_request
 
 from .rig import batch_of, simulated
 

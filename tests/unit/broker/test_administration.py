@@ -15,9 +15,9 @@ from bookkeeper import (
     UnsafeOperationError,
 )
 from bookkeeper.broker.errors import Code
-from bookkeeper.simulation.workloads.broker.client import KafkaRecord
 from bookkeeper.topics.acls import Acl, AclFilter, Operation, ResourceType
 from bookkeeper.topics.group_admin import GroupAdmin
+from tests.simulator.workloads.broker.client import KafkaRecord
 
 from .rig import simulated
 from .test_groups import Member, describe, form

@@ -12,8 +12,8 @@ from bookkeeper.broker.errors import Code
 from bookkeeper.broker.partitions.read_ahead import KEEP_SECONDS
 from bookkeeper.client.readable import read_spans
 from bookkeeper.errors import BookieUnavailableError
-from bookkeeper.simulation.workloads.broker.client import KafkaRecord, encode_batch, encode_records
 from bookkeeper.streams.formats.kafka_batch import GZIP, LZ4, SNAPPY, ZSTD
+from tests.simulator.workloads.broker.client import KafkaRecord, encode_batch, encode_records
 
 from .rig import simulated
 from .test_partitions import delete_records

@@ -9,10 +9,10 @@ from bookkeeper import Codec, CompactionPolicy, StreamPolicy
 from bookkeeper.broker.errors import Code
 from bookkeeper.broker.partitions.appender import load_producers
 from bookkeeper.client.store import Calls
-from bookkeeper.simulation.workloads.broker.client import KafkaRecord
 from bookkeeper.topics.configs import config_warnings
 from bookkeeper.topics.errors import InvalidTopicConfigError, OldBrokerError
 from bookkeeper.topics.topic import Topic
+from tests.simulator.workloads.broker.client import KafkaRecord
 from tests.support.waiting import until
 
 from .rig import simulated

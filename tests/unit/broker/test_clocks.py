@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from bookkeeper.simulation.workloads.broker.client import KafkaRecord
+from tests.simulator.workloads.broker.client import KafkaRecord
 
 from .rig import simulated
 

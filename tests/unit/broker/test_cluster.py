@@ -11,14 +11,14 @@ from bookkeeper.broker import Broker, BrokerConfiguration
 from bookkeeper.broker.cluster.assignment import assign
 from bookkeeper.broker.errors import Code
 from bookkeeper.errors import ConfigurationError
-from bookkeeper.simulation.workloads.broker.client import produce_request, produce_result
-from bookkeeper.simulation.workloads.streams.base import namespace_on
-from bookkeeper.simulation.world.cluster import STORE
 from bookkeeper.topics.catalog import Topics
 from bookkeeper.topics.groups import read_groups
 from bookkeeper.topics.members import read_brokers
 from bookkeeper.topics.offsets import group_lag, group_progress
 from bookkeeper.topics.topic import Topic
+from tests.simulator.workloads.broker.client import produce_request, produce_result
+from tests.simulator.workloads.streams.base import namespace_on
+from tests.simulator.world.cluster import STORE
 
 from .rig import CLIENT, batch_of, simulated
 

@@ -16,11 +16,11 @@ from bookkeeper.broker.encoding.produced import ProducedBatch
 from bookkeeper.broker.errors import KafkaError
 from bookkeeper.broker.network.messages import KEYS, VERSIONS, find_api, subscribed_topics
 from bookkeeper.runtime.real import RealRuntime
-from bookkeeper.simulation.workloads.broker.client import KafkaRecord, decode_batches, encode_batch, encode_records
 from bookkeeper.streams.formats import transcode
 from bookkeeper.streams.formats.records import decode_records
 from bookkeeper.topics.admission import Admission
 from bookkeeper.topics.topic import Topic
+from tests.simulator.workloads.broker.client import KafkaRecord, decode_batches, encode_batch, encode_records
 from tests.support.scale import scaled
 
 CLASSES = {name: each for module in (admin, consumer, metadata, producer, sasl) for name, each in vars(module).items()}

@@ -10,9 +10,9 @@ from aiokafka.record.memory_records import MemoryRecords
 from bookkeeper import CompactionPolicy, MergingPolicy, StreamPolicy
 from bookkeeper.broker.partitions.log import Log
 from bookkeeper.errors import NoSuchLedgerError
-from bookkeeper.simulation.workloads.broker.client import KafkaClient, KafkaRecord, decode_batches
 from bookkeeper.streams.compaction.compactor import Compactor
 from bookkeeper.streams.stream import Stream
+from tests.simulator.workloads.broker.client import KafkaClient, KafkaRecord, decode_batches
 
 from .rig import simulated
 from .test_backlog import fetch_bytes, responses

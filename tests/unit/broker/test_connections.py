@@ -13,7 +13,7 @@ from bookkeeper.broker.encoding.codec import ELEMENTS_AT_ONCE
 from bookkeeper.broker.errors import Code
 from bookkeeper.broker.network import pacing
 from bookkeeper.broker.network.messages import KEYS, VERSIONS, find_api
-from bookkeeper.simulation.workloads.broker.client import (
+from tests.simulator.workloads.broker.client import (
     Connection,
     KafkaRecord,
     encode_batch,

@@ -11,9 +11,9 @@ from bookkeeper.broker.errors import Code
 from bookkeeper.broker.groups.assignors import ASSIGNORS
 from bookkeeper.errors import UnsafeOperationError
 from bookkeeper.metadata.cluster_state.format_level import raise_format_level
-from bookkeeper.simulation.workloads.broker.members import Member
-from bookkeeper.simulation.workloads.broker.requests import join_group
 from bookkeeper.topics.group_members import Consumer
+from tests.simulator.workloads.broker.members import Member
+from tests.simulator.workloads.broker.requests import join_group
 
 from .rig import CLIENT, simulated
 from .test_acls import ON, grant_only, populate

@@ -7,11 +7,11 @@ import pytest
 from bookkeeper import Admin
 from bookkeeper.broker.errors import Code
 from bookkeeper.config import ServerConfiguration
-from bookkeeper.simulation.workloads.combined.drains import read_only
-from bookkeeper.simulation.workloads.streams.base import namespace_on
 from bookkeeper.streams.formats.binding import Binding, encode_binding
 from bookkeeper.streams.segments.intents import RecordedLedgers
 from bookkeeper.streams.writing.sender import Sender
+from tests.simulator.workloads.combined.drains import read_only
+from tests.simulator.workloads.streams.base import namespace_on
 
 from .rig import batch_of, simulated
 from .test_groups import Member, form

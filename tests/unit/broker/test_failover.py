@@ -10,7 +10,7 @@ from kafka.protocol.producer import ProduceResponse
 
 from bookkeeper.broker.cluster import membership as cluster
 from bookkeeper.broker.errors import Code
-from bookkeeper.simulation.workloads.broker.client import produce_request, produce_result
+from tests.simulator.workloads.broker.client import produce_request, produce_result
 
 from .rig import batch_of, simulated
 from .test_restored_transactions import back_up, lose_store

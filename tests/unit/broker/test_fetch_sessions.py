@@ -9,8 +9,8 @@ from bookkeeper.broker.access.authorizer import Access
 from bookkeeper.broker.apis import fetch_sessions
 from bookkeeper.broker.errors import Code
 from bookkeeper.broker.partitions.partition import Partitions
-from bookkeeper.simulation.workloads.broker.client import decode_batches
 from bookkeeper.topics.transactions.blockages import find_blockages
+from tests.simulator.workloads.broker.client import decode_batches
 
 from .rig import CLIENT, simulated
 from .test_acls import ON, grant_only, populate

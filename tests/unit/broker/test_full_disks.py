@@ -6,9 +6,9 @@ import pytest
 
 from bookkeeper.broker.errors import Code
 from bookkeeper.errors import BookKeeperError
-from bookkeeper.simulation.faults.disks import FULL, ONLY_RESERVE, leave_free
-from bookkeeper.simulation.workloads.broker.client import KafkaRecord
 from bookkeeper.topics.usage import stream_usage
+from tests.simulator.faults.disks import FULL, ONLY_RESERVE, leave_free
+from tests.simulator.workloads.broker.client import KafkaRecord
 
 from .rig import batch_of, simulated
 from .test_groups import Member, form

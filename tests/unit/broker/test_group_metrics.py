@@ -4,7 +4,7 @@ import asyncio
 
 from bookkeeper.broker.metrics import broker_metrics
 from bookkeeper.http_api.metrics.exposition import Exposition, Windows
-from bookkeeper.simulation.workloads.broker.requests import join_group
+from tests.simulator.workloads.broker.requests import join_group
 
 from .rig import simulated
 

@@ -6,8 +6,8 @@ import pytest
 
 from bookkeeper import Position
 from bookkeeper.broker.errors import Code
-from bookkeeper.simulation.workloads.broker.client import KafkaRecord
 from bookkeeper.topics.transactions import coordinator, losses
+from tests.simulator.workloads.broker.client import KafkaRecord
 
 from .rig import simulated
 from .test_restored_transactions import LOG, transact

@@ -14,7 +14,12 @@ import pytest
 from bookkeeper import Compression, KeyedRecord, RetentionMode, RetentionPolicy, StreamPolicy, WritePolicy
 from bookkeeper.broker.errors import Code
 from bookkeeper.broker.partitions.log import Log
-from bookkeeper.simulation.workloads.broker.client import (
+from bookkeeper.streams.formats.keyed import Codec
+from bookkeeper.streams.retention.offloaded import Offloaded
+from bookkeeper.streams.settings import StreamSettings
+from bookkeeper.streams.stream import Stream
+from bookkeeper.topics.configs import LARGEST_RECORD
+from tests.simulator.workloads.broker.client import (
     KafkaRecord,
     decode_batches,
     encode_batch,
@@ -22,12 +27,7 @@ from bookkeeper.simulation.workloads.broker.client import (
     produce_request,
     produce_result,
 )
-from bookkeeper.simulation.workloads.streams.base import namespace_on
-from bookkeeper.streams.formats.keyed import Codec
-from bookkeeper.streams.retention.offloaded import Offloaded
-from bookkeeper.streams.settings import StreamSettings
-from bookkeeper.streams.stream import Stream
-from bookkeeper.topics.configs import LARGEST_RECORD
+from tests.simulator.workloads.streams.base import namespace_on
 from tests.support.long_streams import publish_batch
 from tests.support.scale import scaled
 from tests.unit.streams.test_unfinished_roll import append, roll_without_completing

@@ -8,11 +8,11 @@ from bookkeeper.broker.apis import retries
 from bookkeeper.broker.errors import Code, KafkaError
 from bookkeeper.broker.partitions.producers import ProducerTable
 from bookkeeper.errors import StreamStateError
-from bookkeeper.simulation.workloads.broker.client import produce_request, produce_result
 from bookkeeper.streams import producer_state
 from bookkeeper.streams.formats import producers
 from bookkeeper.streams.formats.producers import BatchMarker
 from bookkeeper.streams.writing.segment_writer import SegmentWriter
+from tests.simulator.workloads.broker.client import produce_request, produce_result
 
 from .rig import batch_of, simulated
 from .test_partitions import delete_records

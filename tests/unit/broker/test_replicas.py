@@ -10,9 +10,9 @@ import pytest
 from bookkeeper import ConfigurationError, Namespace, Replication, StreamPolicy, StreamStateError
 from bookkeeper.broker import BrokerConfiguration
 from bookkeeper.broker.errors import Code
-from bookkeeper.simulation.workloads.broker.client import KafkaRecord
 from bookkeeper.topics.errors import InvalidTopicConfigError
 from bookkeeper.topics.producer import REFRESH_SECONDS
+from tests.simulator.workloads.broker.client import KafkaRecord
 
 from .rig import batch_of, simulated
 from .test_restored_transactions import back_up, lose_store

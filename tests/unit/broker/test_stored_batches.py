@@ -8,7 +8,6 @@ import pytest
 from bookkeeper import Codec, CorruptEntryError, MergingPolicy, SequenceId
 from bookkeeper.broker.encoding.batches import codec_of, compress
 from bookkeeper.metadata.cluster_state.format_level import raise_format_level
-from bookkeeper.simulation.workloads.broker.client import KafkaRecord, decode_batches, encode_batch, encode_records
 from bookkeeper.streams.formats import kafka_batch
 from bookkeeper.streams.formats.columns import KeyedSpans, decode_columns, split_keyed
 from bookkeeper.streams.formats.entry import decode_entry, encode_batch_entry, encode_entry, holds_batch
@@ -18,6 +17,7 @@ from bookkeeper.streams.formats.records import CONTROL, encode_record
 from bookkeeper.streams.retention.policies import StreamPolicy
 from bookkeeper.streams.stream import Stream
 from bookkeeper.topics.errors import InvalidTopicConfigError
+from tests.simulator.workloads.broker.client import KafkaRecord, decode_batches, encode_batch, encode_records
 
 from .rig import simulated
 from .test_backlog import compressed, events, fetch_bytes

@@ -10,9 +10,9 @@ from bookkeeper.broker.network.connection import MAX_IN_FLIGHT
 from bookkeeper.broker.partitions import turns
 from bookkeeper.broker.partitions.log import Log
 from bookkeeper.runtime.concurrency import gather_bounded
-from bookkeeper.simulation.workloads.broker.client import produce_request, produce_result
-from bookkeeper.simulation.world.cluster import STORE
 from bookkeeper.streams.named_segments import NamedSegments
+from tests.simulator.workloads.broker.client import produce_request, produce_result
+from tests.simulator.world.cluster import STORE
 
 from .rig import CLIENT, batch_of, simulated
 

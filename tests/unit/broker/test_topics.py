@@ -8,8 +8,6 @@ import pytest
 from bookkeeper import Codec, RetentionMode, RetentionPolicy, StreamPolicy
 from bookkeeper.broker.errors import Code
 from bookkeeper.errors import StreamConflictError
-from bookkeeper.simulation.workloads.simulation import Died
-from bookkeeper.simulation.workloads.streams.base import namespace_on
 from bookkeeper.streams.segments.ledgers import StreamLedgers
 from bookkeeper.topics import catalog, topic_list
 from bookkeeper.topics.catalog import Topics
@@ -17,6 +15,8 @@ from bookkeeper.topics.changes import TopicChanges
 from bookkeeper.topics.errors import TopicExistsError
 from bookkeeper.topics.offsets import partition_offsets
 from bookkeeper.topics.topic import State, Topic
+from tests.simulator.workloads.simulation import Died
+from tests.simulator.workloads.streams.base import namespace_on
 
 from .rig import simulated
 

@@ -6,9 +6,9 @@ import pytest
 
 from bookkeeper.broker.cluster.membership import Cluster
 from bookkeeper.broker.errors import Code
-from bookkeeper.simulation.workloads.broker.client import KafkaRecord
-from bookkeeper.simulation.workloads.broker.transactional import TransactionalProducer
 from bookkeeper.topics.partition_writer import GroupLogWriter
+from tests.simulator.workloads.broker.client import KafkaRecord
+from tests.simulator.workloads.broker.transactional import TransactionalProducer
 
 from .rig import CLIENT, simulated
 

@@ -8,10 +8,10 @@ import pytest
 from bookkeeper.broker.errors import Code
 from bookkeeper.broker.partitions import appender
 from bookkeeper.client.reader import LedgerReader
-from bookkeeper.simulation.workloads.broker.client import KafkaRecord
 from bookkeeper.streams.formats import extents
 from bookkeeper.streams.formats.transactions import TransactionKey
 from bookkeeper.streams.reading import decisions
+from tests.simulator.workloads.broker.client import KafkaRecord
 
 from .rig import simulated
 from .test_transactions import end, producer, read, send

@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from bookkeeper.broker.errors import Code
-from bookkeeper.simulation.workloads.broker.transactional import TransactionalProducer
 from bookkeeper.topics.groups import encode_change, replay
 from bookkeeper.topics.transactions import coordinator
+from tests.simulator.workloads.broker.transactional import TransactionalProducer
 
 from .rig import simulated
 from .test_lost_transactions import let_notices_expire

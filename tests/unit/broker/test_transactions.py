@@ -8,14 +8,14 @@ from bookkeeper import LATEST, MergingPolicy, Position, StreamPolicy
 from bookkeeper.broker.errors import Code
 from bookkeeper.errors import IncorrectParameterError, Unsupported
 from bookkeeper.metadata.stores.records.store import Table
-from bookkeeper.simulation.workloads.broker.client import KafkaRecord
-from bookkeeper.simulation.workloads.broker.transactional import TransactionalProducer
 from bookkeeper.streams import clock
 from bookkeeper.streams.named_segments import NamedSegments
 from bookkeeper.streams.transactions import index
 from bookkeeper.streams.transactions.notices import Notices
 from bookkeeper.topics.transactions import coordinator, rules
 from bookkeeper.topics.upgrade import upgrade_namespace
+from tests.simulator.workloads.broker.client import KafkaRecord
+from tests.simulator.workloads.broker.transactional import TransactionalProducer
 
 from .rig import CLIENT, simulated
 from .test_acls import ON, grant_only, populate

@@ -11,7 +11,6 @@ import pytest
 
 from bookkeeper.client.client import BookKeeper
 from bookkeeper.namespace.namespace import Namespace
-from bookkeeper.simulation.workloads.streams.base import namespace_on
 from bookkeeper.spark.streaming.offsets import Offset
 from bookkeeper.spark.streaming.stream_options import StreamOptions
 from bookkeeper.spark.streaming.stream_planner import StreamPlanner
@@ -21,6 +20,7 @@ from bookkeeper.spark.writing.tasks import Batch, TaskWriter
 from bookkeeper.streams.names.segments import SegmentList
 from tests.simulation.scenario import play
 from tests.simulation.test_stream_handover import hide_last_record
+from tests.simulator.workloads.streams.base import namespace_on
 from tests.support.fake_bookie import FakeCluster
 
 BATCH = Batch("sink", 0, "0", None, counted=True)

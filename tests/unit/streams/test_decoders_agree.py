@@ -7,12 +7,12 @@ import pytest
 pytest.importorskip("pyarrow")
 
 from bookkeeper.broker.encoding.batches import build_batch
-from bookkeeper.simulation.workloads.broker.client import decode_batches
 from bookkeeper.streams.formats.columns import decode_columns, shown, split_keyed
 from bookkeeper.streams.formats.keyed import MAGIC, decode_keyed, encode_keyed, stamped_from
 from bookkeeper.streams.formats.records import decode_records, encode_record, encode_records
 from bookkeeper.streams.formats.transcode import RecordsBuilder
 from bookkeeper.streams.formats.visibility import Visibility
+from tests.simulator.workloads.broker.client import decode_batches
 
 WHOLE = [encode_keyed(b"v", key, headers, 7) for key in (None, b"key") for headers in ((), [("h", b"1")])]
 PAYLOADS = [

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from bookkeeper.bookie.journal.format import JournalRecord
 from bookkeeper.bookie.journal.journal import Journal
-from bookkeeper.simulation.world.world import World
+from tests.simulator.world.world import World
 from tests.support.java_journal import entry
 from tests.support.journals import JournalMachine, append
 from tests.support.scale import scaled

@@ -13,7 +13,7 @@ from bookkeeper.bookie.journal.format import SealHeader
 from bookkeeper.bookie.journal.journal import CALLBACKS_PER_ITERATION, Journal
 from bookkeeper.bookie.journal.space import JournalSpace
 from bookkeeper.errors import FatalBookieError
-from bookkeeper.simulation.world.disk import SimulatedFiles
+from tests.simulator.world.disk import SimulatedFiles
 from tests.support.disk import new_disk
 from tests.support.journals import DIRECTORY, Answers, JournalMachine, append, started
 from tests.support.waiting import until

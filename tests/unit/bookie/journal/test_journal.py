@@ -11,7 +11,7 @@ from bookkeeper.bookie.file_names import journal_name
 from bookkeeper.bookie.journal.format import FENCE, LEDGER_KEY, fence_record, ledger_key_record
 from bookkeeper.bookie.journal.journal import Journal
 from bookkeeper.bookie.journal.last_mark import START, LogMark
-from bookkeeper.simulation.world.disk import Inode
+from tests.simulator.world.disk import Inode
 from tests.support import java_journal
 from tests.support.disk import put
 from tests.support.journals import DIRECTORY, LEDGER, LEDGER_DIRECTORIES, Answers, JournalMachine, append, started

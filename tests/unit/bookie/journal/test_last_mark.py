@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from bookkeeper.bookie.journal.last_mark import START, LogMark, MarkFiles
 from bookkeeper.errors import CorruptStorageError
-from bookkeeper.simulation.world.disk import MachineCrashed, SimulatedDisk, SimulatedFiles
+from tests.simulator.world.disk import MachineCrashed, SimulatedDisk, SimulatedFiles
 from tests.support.disk import new_disk
 
 

@@ -11,7 +11,7 @@ from bookkeeper.bookie.journal.format import JournalRecord, SealHeader, encode_h
 from bookkeeper.bookie.journal.journal import Journal
 from bookkeeper.bookie.journal.last_mark import LogMark
 from bookkeeper.errors import CorruptStorageError
-from bookkeeper.simulation.world.disk import Inode
+from tests.simulator.world.disk import Inode
 from tests.support import java_journal
 from tests.support.disk import put
 from tests.support.java_journal import entry

@@ -16,7 +16,7 @@ from bookkeeper.bookie.journal.writer import STALL_BACKOFF_SECONDS, JournalWrite
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.runtime import BackgroundSync, File
 from bookkeeper.runtime.stalls import STALL_SECONDS
-from bookkeeper.simulation.world.world import SimulatedRuntime, World
+from tests.simulator.world.world import SimulatedRuntime, World
 from tests.support.journals import DIRECTORY
 
 

@@ -9,7 +9,7 @@ from bookkeeper.bookie.offline.conversion import convert
 from bookkeeper.bookie.storage.engines import DB, ENGINES, INTERLEAVED, SORTED, choose_engine, java_class
 from bookkeeper.errors import BookieError, ConfigurationError
 from bookkeeper.runtime.disk.files import RealFiles
-from bookkeeper.simulation.world.disk import MachineCrashed
+from tests.simulator.world.disk import MachineCrashed
 from tests.support import storage as support
 from tests.support.scale import scaled
 from tests.support.storage import KEY, StorageMachine, add, check, configuration

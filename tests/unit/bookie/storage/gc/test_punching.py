@@ -19,9 +19,9 @@ from bookkeeper.bookie.storage.gc.policy import Pressure
 from bookkeeper.bookie.storage.interleaved import InterleavedLedgerStorage, SortedLedgerStorage
 from bookkeeper.errors import FatalBookieError
 from bookkeeper.runtime.disk.files import RealFiles
-from bookkeeper.simulation.checkers.entry_logs import check_sealed_log
-from bookkeeper.simulation.world.disk import SimulatedFile, Volume
 from tests.damage.images import scratch_directory
+from tests.simulator.checkers.entry_logs import check_sealed_log
+from tests.simulator.world.disk import SimulatedFile, Volume
 from tests.support import storage as support
 from tests.support.programs import unavailable
 from tests.support.storage import KEY, StorageMachine, add, check, entry, opened
