@@ -3,7 +3,7 @@ SHELL  := /bin/bash
 PYTHON ?= python3
 VENV   := .venv
 BIN    := $(VENV)/bin
-INSTALL := BOOKKEEPER_COMPILED=0 $(BIN)/python venv_install.py
+INSTALL := BOOKKEEPER_COMPILED=0 $(BIN)/python tools/venv_install.py
 CONCURRENTLY := --no-print-directory --jobs
 FILE   ?=
 export FILE
@@ -81,7 +81,7 @@ $(VENV)/.imported: $(VENV)/.base
 compile: $(VENV)/.base ### compile the data path with mypyc if its source has changed (C compiler)
 	@$(MAKE) $(CONCURRENTLY) --silent binaries $(VENV)/.imported
 binaries: $(VENV)/.base
-	@$(BIN)/python hatch_build.py
+	@$(BIN)/python tools/hatch_build.py
 
 $(VENV)/.ready: $(VENV)/.base
 	@echo "installing test dependencies, including Spark (1.3 GB)" >&2

@@ -6,7 +6,8 @@ FROM $ETCD_IMAGE AS etcd
 
 FROM python:3.13 AS build
 WORKDIR /source
-COPY pyproject.toml hatch_build.py constraints.txt README.md LICENSE ./
+COPY pyproject.toml constraints.txt README.md LICENSE ./
+COPY tools/hatch_build.py tools/
 COPY src src
 RUN python -m venv /opt/bookkeeper
 # 0 skips compiling: the build is minutes quicker, and the servers need more CPU time.

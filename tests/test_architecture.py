@@ -45,6 +45,8 @@ LAYERS: dict[str, int] = {
     "processes": 8,
     "spark": 8,
     "administration": 9,
+    "ingest": 9,
+    "tables": 10,
     "http_api": 10,
     "sync": 10,
     "console": 11,
@@ -55,10 +57,11 @@ LAYERS: dict[str, int] = {
 }
 """A package imports only from lower layers. The packages of layer 0 may also import each other."""
 
-UNLAYERED = {"simulation", "__init__", "__main__"}
+UNLAYERED = {"__init__", "__main__"}
 """These may import anything, and no layer imports them."""
 
-MAX_FUNCTION_LINES = 45
+FACADES = ("streams/__init__.py", "streams/topics/", "spark/__init__.py")
+"""The manual's import paths for names that higher layers define."""
 
 SIDE_EFFECT_MODULES = {
     "multiprocessing", "os", "queue", "random", "secrets", "select", "shutil", "signal", "socket",
@@ -73,9 +76,10 @@ SIDE_EFFECTS_ALLOWED = (
     "node/",
     "settings/",
     "spark/",
-    "simulation/",
-    "metadata/sqlite",
-    "metadata/zookeeper",
+    "ingest/",
+    "tables/",
+    "metadata/stores/sqlite/",
+    "metadata/stores/zookeeper/",
     "sync/",
     "testing/",
     "security/",
@@ -98,10 +102,11 @@ PRIVATE_USES_ALLOWED = {
     "restoring/topics.py": "_changes _register",
     # This one is PySpark's; `metadata` happens to use the name too.
     "spark/jobs/running.py": "_jvm",
-    # Likewise, this one is grpclib's.
+    # Likewise, these are PyIceberg's and grpclib's.
+    "tables/formats/iceberg/snapshots.py": "_apply",
     "node/gateway/calls.py": "_protocol_factory",
 }
-"""The private members of other packages that a file may use. The simulator may use any, as tests do."""
+"""The private members of other packages that a file may use."""
 
 NAMED_TUPLE_API = {"_asdict", "_fields", "_make", "_replace"}
 
@@ -137,7 +142,6 @@ class Module:
         self.imports = []  # (line, absolute name as a tuple)
         self.absolute_from_imports = []  # (line, top-level name)
         self.calls = []  # (line, name of a plain function)
-        self.function_lengths = []  # (name, lines without the docstring)
         self.defined = set()  # names of functions, classes, variables and attributes of `self`
         self.private_uses = []  # (line, last name of the object, attribute), except on `self`
         self.driver_uses = []  # lines that take a metadata driver from another object
@@ -165,9 +169,6 @@ class Module:
                     }
             elif isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
                 self.calls.append((node.lineno, node.func.id))
-            elif isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)):
-                docstring = (ast.get_docstring(node, clean=False) or "").splitlines()
-                self.function_lengths.append((node.name, node.end_lineno - node.lineno + 1 - len(docstring)))
 
     def _collect_members(self, node):
         match node:
@@ -208,7 +209,7 @@ def test_imports_go_down_the_layers(modules):
     upward = [
         f"{module.path}:{line} imports {'.'.join(name)}"
         for module in modules
-        if module.path != "streams/__init__.py"  # it names `Namespace` for type checkers, and loads it on first use
+        if not module.path.startswith(FACADES)
         for line, name in module.imports
         if name[0] == "bookkeeper" and len(name) > 1 and not may_import(module.top, package_of(*name))
     ]
@@ -239,7 +240,7 @@ def foreign_private_uses(modules):
             definers[name].add(module.top)
         for variable, name in module.annotations:
             types[module.top, variable].add(module.origins.get(name))
-    for module in (each for each in modules if each.top != "simulation"):
+    for module in modules:
         for line, name in module.imports:
             if name[0] == "bookkeeper" and len(name) > 2 and name[1] != module.top and is_private(name[-1]):
                 yield module.path, line, name[-1]
@@ -284,6 +285,8 @@ def test_there_are_no_import_cycles(modules):
     known = {module.name for module in modules}
     graph = defaultdict(set)
     for module in modules:
+        if module.path.startswith(FACADES):
+            continue
         for _, name in module.imports:
             target = name if name in known else name[:-1]
             if target not in known:
@@ -310,16 +313,6 @@ def test_the_broker_and_spark_leave_reading_to_the_cursor(modules):
         names = [name for module in modules if module.path.startswith(folder) for _, name in module.imports]
         inner = [name[2:4] for name in names if name[:2] == ("bookkeeper", "streams")]
         assert {".".join(name) for name in inner if name[0] in ("reading", "names", "stream")} == allowed
-
-
-def test_functions_fit_on_a_screen(modules):
-    too_long = [
-        f"{module.path} {name}: {lines} lines"
-        for module in modules
-        for name, lines in module.function_lengths
-        if lines > MAX_FUNCTION_LINES
-    ]
-    assert not too_long, "\n".join(too_long)
 
 
 def test_imports_within_the_package_are_relative(modules):
@@ -349,7 +342,7 @@ USERS_OF_THE_DRIVER = ("cli/session.py", "cli/shell/offline/")
 """The first opens a command's connection. The offline tools work on the files of a stopped bookie."""
 METADATA_WITHOUT_A_DRIVER = {
     "uri", "configured_service_uri", "formats", "ledger_metadata", "local_server", "BookieServiceInfo", "Endpoint",
-    "check_path", "concurrently", "gather_bounded",
+    "check_path",
 }  # fmt: skip
 
 

@@ -17,11 +17,11 @@ import pandas  # noqa: F401 - so that no measurement includes an import
 
 import bookkeeper.spark
 from bookkeeper.spark.launch import spark_session
-from bookkeeper.tables import job, pipeline  # noqa: F401
+from bookkeeper.tables import cleaning, job, pipeline  # noqa: F401
 from bookkeeper.tables.formats.delta import table as delta  # noqa: F401
 from bookkeeper.tables.formats.iceberg import snapshots as iceberg_snapshots
-from bookkeeper.tables.formats.iceberg import table as iceberg  # noqa: F401
-from bookkeeper.tables.storage import layout  # noqa: F401
+from bookkeeper.tables.formats.iceberg import table as iceberg
+from bookkeeper.tables.storage import layout
 
 from .. import meter
 
@@ -56,8 +56,7 @@ def _clock(seconds: int) -> Callable[[], int]:
         return int((start + ahead) * 1000)
 
     if seconds:
-        cleaning = sys.modules.get("bookkeeper.tables.cleaning")  # a baseline may lack it
-        for module in filter(None, (pipeline, cleaning, iceberg, iceberg_snapshots)):
+        for module in (pipeline, cleaning, iceberg, iceberg_snapshots):
             vars(module)["time"] = SimpleNamespace(time=lambda: start + ahead, monotonic=lambda: ahead)
     return advance
 

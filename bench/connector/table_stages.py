@@ -13,34 +13,31 @@ import pickle
 import sys
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from importlib import import_module
 from typing import Any
 
 import pandas  # noqa: F401 - so that no measurement includes an import
 
 import bookkeeper.spark
-from bookkeeper.tables import job, runner, source  # noqa: F401
+from bookkeeper.tables import job, runner, source
 from bookkeeper.tables.formats.delta import table as delta  # noqa: F401
-from bookkeeper.tables.storage import layout  # noqa: F401
+from bookkeeper.tables.storage import layout
 
 LIMITS = {
-    "layout": ("FILE_BYTES", "SMALL_BYTES"),
+    "storage.layout": ("FILE_BYTES", "SMALL_BYTES"),
     "runner": ("DRIVER_BYTES",),
     "tasks": ("ROW_GROUP_BYTES",),
     "source": ("BATCH_BYTES", "MAX_BATCH_BYTES", "SHARD_BYTES"),
-    "latest": ("SEARCHED_KEYS",),
+    "upsert.latest": ("SEARCHED_KEYS",),
     "table": ("MARKED_BYTES",),
-    "exchange": ("INLINE_BYTES",),
+    "storage.exchange": ("INLINE_BYTES",),
 }
 
 
 def scale_limits(factor: float) -> None:
-    """A baseline lacks some of these limits."""
     for name, limits in LIMITS.items():
-        with suppress(ImportError):
-            settings = vars(import_module(f"bookkeeper.tables.{name}"))
-            settings.update({each: max(1, int(settings[each] * factor)) for each in limits if each in settings})
+        settings = vars(import_module(f"bookkeeper.tables.{name}"))
+        settings.update({each: max(1, int(settings[each] * factor)) for each in limits})
     layout.packed.__defaults__ = (layout.FILE_BYTES,)
     for name in source._DEFAULTS.keys() & {"maxbytespertrigger", "targetpartitionbytes"}:
         source._DEFAULTS[name] = str(int((int(source._DEFAULTS[name].removesuffix("m")) << 20) * factor))

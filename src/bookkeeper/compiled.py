@@ -1,4 +1,4 @@
-"""Chooses between the source of the data path and the binaries that mypyc built from it (see hatch_build.py).
+"""Chooses between the source of the data path and the binaries that mypyc built from it (see tools/hatch_build.py).
 
 Python prefers a binary to a source file beside it, however old the binary is. So the binaries have their own directory,
 and are imported only if the source that they were built from is unchanged. They call each other directly, so either

@@ -27,7 +27,7 @@ def _returning(value):
 
 REVERTS = {
     "fresh-reads": {
-        "metadata.zookeeper.session.client.ZooKeeper._catch_up": _returning(None),
+        "metadata.stores.zookeeper.session.client.ZooKeeper._catch_up": _returning(None),
         "streams.segments.recovery.refuse_missing_ledger": lambda segment: None,
     },
     "empty-bookie": {"bookie.bookie.protect": _returning(0)},
@@ -35,8 +35,8 @@ REVERTS = {
     "bookie-identity": {"client.wire.identity.Target.verify": lambda self, payload: True},
     "rollback-detection": {"bookie.host.generations.Generations.rolled_back": _finding_no_rollback()},
     "cluster-identity": {
-        "metadata.identity.ClusterPin.check": lambda self, found: None,
-        "metadata.zookeeper.registration.ZooKeeperRegistry._follow_instance": _returning(None),
+        "metadata.stores.identity.ClusterPin.check": lambda self, found: None,
+        "metadata.stores.zookeeper.registration.ZooKeeperRegistry._follow_instance": _returning(None),
         "bookie.storage.gc.store_guard.StoreGuard.allows_deletion": _returning(True),
         "bookie.storage.gc.store_guard.StoreGuard.keeps": lambda self, ledger_id: False,
     },

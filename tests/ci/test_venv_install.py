@@ -3,7 +3,8 @@
 import os
 
 import pytest
-import venv_install
+
+from tools import venv_install
 
 
 @pytest.fixture

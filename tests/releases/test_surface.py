@@ -2,7 +2,6 @@
 
 import ast
 import inspect
-from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -90,13 +89,3 @@ def test_released_internals_are_hidden_but_work_with_a_warning(kind, name):
 def test_guard_tells_additions_from_breaks(changed, compatible):
     released = {"f", *parameters("f", lambda a, b=1: None)}
     assert (not breaks(released, {"f", *parameters("f", changed)})) == compatible
-
-
-@pytest.mark.parametrize(
-    ("old", "new"),
-    [("topics.transactions.admin",) * 2, ("restoring.report",) * 2, ("tools.search", "namespace.tools.search")],
-)
-def test_a_moved_module_is_the_same_at_its_old_path(old, new):
-    assert import_module(f"bookkeeper.streams.{old}") is import_module(f"bookkeeper.{new}")
-    with pytest.raises(ModuleNotFoundError):
-        import_module(f"bookkeeper.streams.{old}_missing")

@@ -335,7 +335,7 @@ def _inside(page: Page, family: Family) -> Iterator[Definition]:
 
 # --- what shows that they hold ---
 
-CHECKS = ("tests/", "src/bookkeeper/simulation/")
+CHECKS = ("tests/",)
 """The simulated world has checks of its own, which every run of it makes."""
 NOT_TESTS = {"__init__.py", "conftest.py", "__main__.py"}
 

@@ -7,11 +7,11 @@ import subprocess
 import sys
 from pathlib import Path
 
-import hatch_build
 import pytest
 
 import bookkeeper
 from bookkeeper import compiled
+from tools import hatch_build
 
 REPORT = """
 from bookkeeper import compiled

@@ -40,7 +40,7 @@ def read() -> dict[str, list[str]]:
     """Names that some code asks a configuration for, and where."""
     found: dict[str, list[str]] = {}
     for path in sorted(ROOT.rglob("*.py")):
-        if path.name in LISTS or "simulation" in path.parts:
+        if path.name in LISTS:
             continue
         for node in ast.walk(ast.parse(path.read_text())):
             name = None

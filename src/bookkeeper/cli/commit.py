@@ -1,4 +1,4 @@
-"""Finds the commit that this installation was built from. `hatch_build.py` loads this file alone."""
+"""Finds the commit that this installation was built from. `tools/hatch_build.py` loads this file alone."""
 
 from __future__ import annotations
 

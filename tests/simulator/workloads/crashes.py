@@ -241,7 +241,7 @@ class CrashWorkload:
                 storage.delete_ledger(ledger_id)
             assert storage.garbage_collector is not None
             storage.garbage_collector.force()
-            while storage.garbage_collector.forced:  # noqa: ASYNC110 - virtual time
+            while storage.garbage_collector.forced:
                 await asyncio.sleep(0.05)
 
         await asyncio.gather(self._on_bookie(compact(self._storage)), self._append())

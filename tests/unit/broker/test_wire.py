@@ -4,10 +4,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-import mypy_kafka
-
 from bookkeeper.broker.encoding import wire
 from bookkeeper.broker.network.messages import KEYS, VERSIONS, find_api
+from tools import mypy_kafka
 
 from .rig import simulated
 
@@ -24,7 +23,9 @@ def handle(body: wire.ProduceRequest, other: wire.ProduseRequest) -> int:
 def test_mypy_reports_a_misspelt_struct_a_misspelt_field_and_an_unchecked_null(tmp_path):
     (handler := tmp_path / "handler.py").write_text(HANDLER)
     command = [sys.executable, "-m", "mypy", "--follow-imports=skip", f"--cache-dir={tmp_path}", handler, wire.__file__]
-    result = subprocess.run(command, cwd=Path(mypy_kafka.__file__).parent, capture_output=True, text=True, check=False)
+    result = subprocess.run(
+        command, cwd=Path(mypy_kafka.__file__).parents[1], capture_output=True, text=True, check=False
+    )
     errors = [line for line in result.stdout.splitlines() if ": error:" in line]
     assert len(errors) == 3, result
     for error, expected in zip(errors, ['"ProduseRequest"', '"indx"', '"None"'], strict=True):

@@ -1,1 +1,1 @@
-"""The records that a cluster keeps about itself, on any store: its format level, its machines' state and its restores."""
+"""The records that a cluster keeps about itself: its format level, the state of its machines, and its restores."""

@@ -1,1 +1,1 @@
-"""Decodes the keys and values of records into rows: JSON, Avro, Protobuf, Kafka Connect's JSON and Debezium's events."""
+"""Decodes the keys and values of records into rows: JSON, Avro, Protobuf, Connect's JSON and Debezium's events."""

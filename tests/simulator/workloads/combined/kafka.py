@@ -66,7 +66,7 @@ class KafkaPrograms:
         """Run a broker for a random time, and stop it cleanly."""
         runtime, broker = bk.context.runtime, await self.start_broker(bk, rng)
         end = runtime.now() + rng.choice((4.0, 60.0))
-        while not self._programs.stopped and runtime.now() < end:  # noqa: ASYNC110
+        while not self._programs.stopped and runtime.now() < end:
             await asyncio.sleep(0.5)
         await broker.stop()
 

@@ -154,7 +154,7 @@ class SinkWorkload(Preset):
     async def task(self, batch: Batch, partition: int, records: Records) -> TaskResult | None:
         """Try a simulated Spark write task several times. Returns the first successful result, or None if all fail."""
         for _ in range(ATTEMPTS):
-            while not self.live_executors():  # noqa: ASYNC110
+            while not self.live_executors():
                 await asyncio.sleep(0.05)
             running = [self.begin_attempt(batch, partition, records) for _ in range(self.rng.choice((1, 1, 2)))]
             while running:

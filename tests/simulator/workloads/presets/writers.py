@@ -180,7 +180,7 @@ class WriterWorkload(Preset):
     async def fence_segment(self, writer: StreamWriter, client: BookKeeper) -> None:
         """Fence the writer's ledger as autorecovery does, while responses to its appends are held back."""
         progress = self.rng.randint(3, 60)
-        while self.issued.total() < progress and not writer._sender.task.done():  # noqa: ASYNC110
+        while self.issued.total() < progress and not writer._sender.task.done():
             await asyncio.sleep(0.004)
         if (segment := writer._sender._segment) is None or not self.sim.allow_fault("fence segment", "w"):
             return

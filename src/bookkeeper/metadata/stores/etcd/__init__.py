@@ -1,1 +1,1 @@
-"""The etcd driver: `metadata.records` over Java's etcd key layout (spec metadata §6, §12.5)."""
+"""The etcd driver: the record store (`records`) over Java's etcd key layout (spec metadata §6, §12.5)."""

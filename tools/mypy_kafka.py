@@ -26,7 +26,7 @@ REQUESTS: dict[str, Definition] = {
     for name, each in vars(module).items()
     if name.endswith("Request") and hasattr(each, "json")
 }
-_OWN = runpy.run_path(str(Path(__file__).parent / "src/bookkeeper/broker/network/definitions.py"))["DEFINITIONS"]
+_OWN = runpy.run_path(str(Path(__file__).parents[1] / "src/bookkeeper/broker/network/definitions.py"))["DEFINITIONS"]
 REQUESTS |= {name: each for name, each in _OWN.items() if name.endswith("Request")}
 SCALARS = {
     "bool": "bool",

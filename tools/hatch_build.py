@@ -1,4 +1,4 @@
-"""Compiles the data path with mypyc: as Hatch's hook for wheels, and in place as `python hatch_build.py`.
+"""Compiles the data path with mypyc: as Hatch's hook for wheels, and in place as `python tools/hatch_build.py`.
 
 The C files are compiled concurrently. A cache holds complete builds by their Python source, and object files by their C
 source. The hook also records the commit in the distribution.
@@ -31,7 +31,7 @@ from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
-PACKAGE = Path(__file__).resolve().parent / "src" / "bookkeeper"
+PACKAGE = Path(__file__).resolve().parents[1] / "src" / "bookkeeper"
 SUFFIX = EXTENSION_SUFFIXES[0]
 
 _spec = importlib.util.spec_from_file_location("compiled", PACKAGE / "compiled.py")
