@@ -31,6 +31,7 @@ from bookkeeper.streams.retention.paging import create_page
 from bookkeeper.streams.segments.ledgers import DIGEST, MARK
 from bookkeeper.streams.stream import Stream
 from bookkeeper.types import LedgerState
+from tests.support.segments import segment_store
 
 from .cluster import BOOKIES
 
@@ -130,14 +131,14 @@ def _segment(number, sequence_id, status, ledger_id, records, last_entry, first_
 
 
 async def _attach(cluster, name, ledgers, status):
-    newest = [*(await (await cluster.ns._segment_store(name)).load()).segments[-1:]]
+    newest = [*(await (await segment_store(cluster.ns, name)).load()).segments[-1:]]
     number = newest[0].last_number if newest else 0
     sequence_id, segments = sum(each.sequence_id + each.records for each in newest), []
     for ledger in ledgers:
         segments.append(_segment(number + len(segments) + 1, sequence_id, status, *ledger))
         sequence_id += segments[-1].records
     for some in _chunks(segments, ATTACHED_AT_ONCE):
-        store = await cluster.ns._segment_store(name)
+        store = await segment_store(cluster.ns, name)
         store.read_only_newest(1)
         await store.load()
         await cluster.ns.context.tree.commit(await store.attach(some))

@@ -140,10 +140,6 @@ async def stage(cluster, _):
     return (await cluster.ns.stage("other", 1)).path
 
 
-async def load_segments(ns, name, _):
-    await (await ns.segment_store(name)).load()
-
-
 async def unsubscribed(cluster, name):
     await cluster.ns.subscriptions(name).delete("old")
     return (cluster.runtime.wall_ms() - (await cluster.ns.first(name)).txid) / 1000
@@ -151,10 +147,6 @@ async def unsubscribed(cluster, name):
 
 async def expire_oldest(ns, name, age):
     assert (await ns.purge(name, RetentionPolicy(RetentionMode.AUTO, max_age=age - 5 * 3600))).deleted
-
-
-async def oldest_segment(cluster, name):
-    return (await cluster.ns.info(name)).segments[:1]
 
 
 async def use_subscriptions(ns, name, at):
@@ -182,11 +174,9 @@ NAMESPACE_ROWS = [
     call("remove_archive", remove_archive, streams=CLUSTER),
     call("add_columns", add_columns),
     by_name("info", grows=LISTS),
-    call("segment_store", load_segments, grows=Grows(LISTS.why, only=IN_LEDGERS)),
     call(
         "watch_segments", lambda ns, name, _: first_of(ns.watch_segments(name)), grows=Grows(LISTS.why, 1, IN_LEDGERS)
     ),
-    call("offloads", lambda ns, name, _: ns.offloads(name).load(), streams=("archive/0",), grows=LISTS),
     call("verify", verify, grows=VERIFIES),
     call("delete", lambda ns, name, _: ns.delete(name, ignore_topic=True), grows=DELETES),
     call(
@@ -210,9 +200,6 @@ NAMESPACE_ROWS = [
     by_name("recover", prepare=abandoned),
     call("recover_abandoned", recover_abandoned, prepare=abandoned),
     call("truncate", lambda ns, name, at: ns.truncate(name, DLSN(at.first.segment + 1, 0, 0), delete=True)),
-    call(
-        "release_offloaded", lambda ns, *of: ns.release_offloaded(*of), prepare=oldest_segment, streams=("archive/0",)
-    ),
     by_name("purge", case="no policy"),
     by_name("purge", DECADE, case="nothing expires"),
     call("purge", expire_oldest, "a few expire", prepare=unsubscribed, streams=("plain/0", "unmerged")),

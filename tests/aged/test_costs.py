@@ -105,7 +105,6 @@ def test_every_operation_has_a_row():
     operations = (
         {"Broker.start", "Console.start"} | apis | methods(Namespace) | methods(StreamPlanner) | pages | commands
     )
-    operations |= {"Namespace.offloads", "Namespace.release_offloaded", "Namespace.segment_store"}  # hidden from dir()
     exempt = {f"bookkeeper {path}" for paths in NOT_RUN.values() for path in paths.split(", ")}
     measured = {row.operation for row in ROWS}
     assert not measured & exempt

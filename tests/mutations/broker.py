@@ -2,7 +2,7 @@
 
 from bookkeeper.broker.apis import retries
 from bookkeeper.broker.cluster import epochs
-from bookkeeper.broker.cluster import membership as cluster
+from bookkeeper.broker.cluster.view import Cluster
 from bookkeeper.broker.errors import Code
 from bookkeeper.broker.groups import coordinator
 from bookkeeper.broker.partitions import appender, partition, producers
@@ -83,7 +83,7 @@ def leaders_change_within_an_epoch(monkeypatch):
 
 @mutation(BROKER)
 def a_broker_without_bookies_keeps_its_partitions(monkeypatch):
-    monkeypatch.setattr(cluster.Cluster, "set_aside", lambda self, aside: None)
+    monkeypatch.setattr(Cluster, "set_withdrawn", lambda self, withdrawn: None)
 
 
 @mutation(Seeds("broker", violation="full disks"))

@@ -55,7 +55,7 @@ READERS = {
     "bookie/storage/gc/collector.py": "when the last compaction was, for display; whether `compactionHours` apply",
     "bookie/server/long_poll.py": "when the LAC advanced, in a response; our client ignores it",
     "autorecovery/rebalancing/rebalancer.py": "the time of a progress report, for display",
-    "broker/cluster/membership.py": "a lower bound of producer ids after a restore; a stored counter bounds them too",
+    "broker/cluster/producer_ids.py": "a lower bound of producer ids after a restore; a stored counter bounds them too",
     "broker/metrics.py": "when the process began, for display",
     "broker/apis/produce.py": "a record's append time, and the limits on its timestamp, as in Kafka",
     "administration/low_level.py": "when checks of the auditor count as long ago, because an operator says so",

@@ -3,6 +3,7 @@
 from bookkeeper.streams.publishing.drafts import SegmentDraft, place
 from bookkeeper.streams.publishing.marker import PublishKey
 from bookkeeper.streams.segments.receipts import RECEIPT_KEY
+from tests.support.segments import segment_store
 
 
 async def data_ledgers(client):
@@ -14,7 +15,7 @@ async def data_ledgers(client):
 async def add_segments(namespace, name, count, *, at_once=2000):
     """Append completed segments of one record each, whose ledgers do not exist."""
     for first in range(0, count, at_once):
-        store = await namespace._segment_store(name)
+        store = await segment_store(namespace, name)
         drafts = [SegmentDraft(10**9 + n, 1, 0, 0) for n in range(first, min(first + at_once, count))]
         await namespace.context.tree.commit(await store.attach(place(await store.load(), drafts, 1)))
 

@@ -11,7 +11,7 @@ import pytest
 from bookkeeper.bookie.host import labels
 from bookkeeper.bookie.host.generations import Generations
 from bookkeeper.bookie.storage.gc.store_mark import StoreMark, read_mark
-from bookkeeper.broker.cluster.membership import ProducerIds
+from bookkeeper.broker.cluster.producer_ids import ProducerIds
 from bookkeeper.errors import CorruptMetadata, StreamMetadataError
 from bookkeeper.metadata.cluster_state.bookie_records import BookieRecords, Generation, cluster_directory
 from bookkeeper.metadata.cluster_state.restores import RestoreRecords

@@ -16,7 +16,7 @@ from bookkeeper.bookie.repair.former_disks import record_replacement
 from bookkeeper.bookie.storage.entry_log.removed import RemovedLogs
 from bookkeeper.bookie.storage.gc.schedule import Schedule
 from bookkeeper.bookie.storage.gc.store_mark import StoreMark, read_mark, write_mark
-from bookkeeper.broker.cluster.membership import ProducerIds
+from bookkeeper.broker.cluster.producer_ids import ProducerIds
 from bookkeeper.metadata.cluster_state import (
     access_copies,
     backup_status,

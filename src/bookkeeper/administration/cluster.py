@@ -7,10 +7,11 @@ from contextlib import AsyncExitStack, aclosing
 from dataclasses import dataclass
 
 from ..client.arguments import wrong_type
-from ..errors import AlreadyExistsError, ConfigurationError, StoreTimeout
+from ..errors import AlreadyExistsError, ConfigurationError, StoreTimeout, UnsafeOperationError
 from ..metadata.api import Mode
 from ..metadata.cluster_state.bookie_records import cluster_directory
-from ..metadata.cluster_state.format_level import create_cluster, raise_format_level, require_nodes
+from ..metadata.cluster_state.format_level import FORMAT_LEVEL, create_cluster, raise_format_level
+from ..metadata.members import HasNodes
 from ..namespace.opening import open_namespace
 from ..streams.names.discovery import find_namespaces
 from ..topics.upgrade import check_upgrade, upgrade_namespace
@@ -110,9 +111,25 @@ class Cluster(Operations):
                         raise
             for namespace in opened:
                 await check_upgrade(namespace)
-            await require_nodes(self._driver)
+            await self._exclude_old_nodes()
             await raise_format_level(tree, await cluster_directory(self._driver))
             return tuple([each.path for each in opened if await upgrade_namespace(each)])
+
+    async def _exclude_old_nodes(self) -> None:
+        """In a cluster with join files, raise `UnsafeOperationError` while a node of release 0.6.0 or earlier runs.
+
+        Otherwise keep nodes of release 0.5.0 from starting, because they would admit revoked profiles.
+        """
+        if not isinstance(self._driver, HasNodes):
+            return
+        levels = await self._driver.running_nodes()
+        machines = sorted(name for name, level in levels.items() if level < FORMAT_LEVEL)
+        if machines:
+            raise UnsafeOperationError(
+                f"release 0.6.0 or earlier still runs on {', '.join(machines)}: upgrade every node first. "
+                "Nothing was changed"
+            )
+        await self._driver.exclude_older_nodes()
 
     @operation
     async def test(

@@ -13,9 +13,9 @@ from ..streams.formats.transactions import GROUP, Participant, TransactionKey
 from ..topics.groups import partition_of_group
 from ..topics.topic import OFFSETS_TOPIC
 from ..topics.transactions.aborts import NOTHING, Aborts, Span, stream_of
-from .cluster.membership import repeat
 from .groups.coordinator import Coordinators
 from .partitions.partition import Partitions, Shared
+from .repeating import repeat
 
 CONCURRENT_PARTICIPANTS = 16
 

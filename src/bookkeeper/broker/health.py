@@ -23,9 +23,9 @@ from ..runtime.concurrency import gather_bounded
 from ..runtime.steps import one_by_one
 from ..topics.reports import BrokerReport, BrokerReports
 from ..types import BookieId
-from .cluster.membership import repeat
 from .groups.coordinator import Coordinators
 from .partitions.partition import Partitions, Shared
+from .repeating import repeat
 
 log = logging.getLogger(__name__)
 
@@ -83,7 +83,7 @@ class Health:
         if demoted and not cluster.demoted:
             log.warning("broker %d gives up its partitions and groups while its machine is demoted", cluster.node_id)
         cluster.demoted = demoted
-        cluster.set_aside(demoted or self._is_cut_off)
+        cluster.set_withdrawn(demoted or self._is_cut_off)
 
     async def _failing(self) -> dict[str, str]:
         coordinators, partitions = self._coordinators.open.values(), one_by_one(self._partitions.open.values())

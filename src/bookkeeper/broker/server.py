@@ -27,7 +27,9 @@ from .apis.produce import ProducerApis
 from .apis.topics import AdminApis
 from .apis.transactions import TransactionApis
 from .apis.users import UserApis
-from .cluster.membership import Cluster, ProducerIds, repeat
+from .cluster.membership import Membership
+from .cluster.producer_ids import ProducerIds
+from .cluster.view import Cluster
 from .config import BrokerConfiguration, Listener, check_listeners
 from .errors import StartConflictError
 from .groups.coordinator import Coordinators
@@ -40,6 +42,7 @@ from .partitions.log import ArchiveCursors
 from .partitions.partition import Partitions, Shared
 from .partitions.retention import Retention
 from .principals import MappingRules
+from .repeating import repeat
 from .stats import Traffic
 
 log = logging.getLogger(__name__)
@@ -68,8 +71,10 @@ class Broker:
         self.config = config = config or BrokerConfiguration()
         self.runtime = runtime = namespace.context.runtime
         self._gate = namespace.context.gate
+        self._formats = namespace.context.formats
         self.authorizer = Authorizer(namespace, config)
-        self.cluster = Cluster(namespace, config.node_id, self._cluster_changed)
+        self.cluster = Cluster(namespace, self._cluster_changed)
+        self._membership = Membership(namespace, self.cluster, config, enforces_acls=self.authorizer.enabled)
         self.cache = TailCache(config.tail_cache_bytes)
         producing, sending = Pool(config.queued_max_request_bytes), Pool(config.queued_max_response_bytes)
         self._notices = NoticeFollower(namespace)
@@ -126,9 +131,11 @@ class Broker:
 
     async def start(self) -> None:
         """Listen and join the cluster. Raises the errors of the metadata store, and `ConfigurationError`, also if the
-        broker would serve other machines without authentication, or would ignore the namespace's ACLs."""
+        broker would serve other machines without authentication, or would ignore the namespace's ACLs, or if the
+        cluster needs `metadata upgrade`."""
         check_listeners(self.config)
         try:
+            await self._formats.require_current()
             self._gate.stops_readers = True
             await self._gate.check()
             self._shut_out_if_restored()
@@ -137,9 +144,7 @@ class Broker:
                 log.warning("there are no SASL users, so no client can log in: see `bookkeeper user set`")
             for listener in self.config.bound():
                 await self._listen(listener)
-            await self.cluster.start(
-                self.endpoints, self.authorizer.enabled, [each.name for each in self.config.bound() if each.tls]
-            )
+            await self._membership.start(self.endpoints)
         except BaseException:
             await self.stop()
             raise
@@ -160,7 +165,7 @@ class Broker:
         """Hand the partitions and groups over, send the last responses, and close the connections. Idempotent."""
         await self._listeners.aclose()
         await self._aborts.close()
-        await self.cluster.stop()
+        await self._membership.stop()
         parts = self._health, self._retention, self.cleaner, self.partitions, self.coordinators, self._notices
         await asyncio.gather(*(each.close() for each in parts))
         for close in (Connection.close, Connection.abort):
@@ -216,8 +221,9 @@ class Broker:
         """
         cluster = self.cluster
         turn = TURN_SECONDS * (sum(each < cluster.node_id for each in cluster.brokers) % 2)
-        if self.runtime.now() >= cluster.failed_over_at + turn:
-            self.service.failed_over_at = cluster.failed_over_at
+        failed_over_at = self._membership.failovers.latest_at
+        if self.runtime.now() >= failed_over_at + turn:
+            self.service.failed_over_at = failed_over_at
         now, lost_at = self.runtime.now(), self.cluster.lost_at
         for connection in list(self.service.connections):
             connection.check_deadlines(now)

@@ -146,9 +146,7 @@ def move_command(
     ],
     join: JoinOption,
     directory: DirOption = DEFAULT_DIRECTORY,
-    force: Annotated[
-        bool, typer.Option("--force", help="While etcd is down, move without `metadata upgrade`. This excludes 0.5.0.")
-    ] = False,
+    _force: Annotated[bool, typer.Option("--force", help="Has no effect: a move needs no confirmation.")] = False,
 ) -> None:
     """Write new addresses into this machine's join file. The machines keep their names and their data.
 
@@ -162,7 +160,7 @@ def move_command(
     _check_reachable([read_join(join).host, *moves.values()])
     from ..node.moving import move
 
-    moved = execute(lambda runtime: move(runtime, join, directory, moves, force=force))
+    moved = execute(lambda runtime: move(runtime, join, directory, moves))
     print_line(f"updated {join}: start this machine's node, which will serve at {moved.address}")
     print_line(f"Native profiles stay valid. Update their addresses to: metadataServiceUri={moved.uri}")
     print_line("In Kafka profiles, update bootstrap.servers.")

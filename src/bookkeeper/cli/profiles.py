@@ -104,19 +104,17 @@ def _lifetime(text: str) -> float:
 
 def _describe(name: str, created: Created) -> None:
     path, certificate, earlier = created
-    role = certificate.role if certificate else Role.FULL
-    until = f" until {utc_text(certificate.expires_ms)}" if certificate and certificate.expires_ms else ""
+    role = certificate.role
+    until = f" until {utc_text(certificate.expires_ms)}" if certificate.expires_ms else ""
     use = "Pass it as --profile, or in Python and Spark as `profile`."
     if role == Role.METRICS:
         use = "Give it to Prometheus as the CA, the certificate and the key."
     print_line(f"wrote {path}, which gives {ACCESS[role]}{until}. {use}")
-    if certificate is None:
-        print_notice("note: it cannot be revoked, unlike profiles that you create after `bookkeeper metadata upgrade`")
     if earlier:
         is_revocable = all(each.created for each in earlier)
         command = f"profile revoke {name} --earlier" if is_revocable else "cluster replace-ca"
         print_notice(f"note: the old file stays valid. To shut it out, use `bookkeeper {command}`")
-        if certificate and not is_revocable:
+        if not is_revocable:
             print_notice("note: the new file needs the second port after etcd's, by default 2381: check your firewall")
 
 

@@ -47,8 +47,6 @@ def set_password(
 
     async def work(namespace: Namespace, _: Runtime) -> None:
         await namespace.users.set_password(name, password, iterations=iterations)
-        if old := await namespace.users.ignored_at():
-            print_notice(f"these brokers accept only their users file until they are upgraded: {', '.join(old)}")
 
     at.run(work, create=True)
     print_notice(f"stored the credentials of {name} in {target}")

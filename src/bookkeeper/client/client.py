@@ -78,7 +78,6 @@ from .arguments import (
 )
 from .context import ClientContext, SlowBookie
 from .deletion import fence_segment
-from .deprecated import HidesInternals, recover_argument
 from .opening import Opening
 from .placement.absent import AbsentBookies
 from .placement.free_space import FreeSpace
@@ -150,7 +149,7 @@ def connect(
     return BookKeeper(runtime, config, driver, name)
 
 
-class BookKeeper(HidesInternals, internal="context"):
+class BookKeeper:
     """A client that creates, opens, lists and deletes ledgers. Create one with `connect`.
 
     Operations raise `ClientClosedError` after `close`, and `MetadataStoreError` if the metadata store fails.
@@ -556,7 +555,6 @@ class BookKeeper(HidesInternals, internal="context"):
         digest: DigestType | None = None,
         recover: bool = False,
         keep_update_metadata: bool = False,
-        recovery: bool | None = None,
     ) -> Opening[LedgerReader]:
         """Open a ledger for reading. Its writer is not affected unless `recover` is set.
 
@@ -567,12 +565,10 @@ class BookKeeper(HidesInternals, internal="context"):
         - `digest`: needed only for old metadata that records no digest type.
         - `recover`: fence the writer and close the ledger first; see `recover_ledger`.
         - `keep_update_metadata`: watch the metadata of a closed ledger, instead of reloading it after a failed read.
-        - `recovery`: deprecated alias of `recover`.
 
         Raises `NoSuchLedgerOnMetadataError`, `UnauthorizedError` for a wrong password, `DigestMismatchError`,
         `ReadError` or `RequestTimeoutError`. Recovery may raise `LedgerRecoveryError` and can be retried.
         """
-        recover = recover_argument(recover, recovery)
 
         async def open_it() -> LedgerReader:
             check_password(password)
@@ -605,13 +601,12 @@ class BookKeeper(HidesInternals, internal="context"):
         )
 
     def open_ledger_as_admin(
-        self, ledger_id: int, *, recover: bool = False, keep_update_metadata: bool = False, recovery: bool | None = None
+        self, ledger_id: int, *, recover: bool = False, keep_update_metadata: bool = False
     ) -> Opening[LedgerReader]:
         """Open a ledger with the password and digest type stored in its metadata.
 
         Intended for repair and administration tools. Arguments and errors are those of `open_ledger`.
         """
-        recover = recover_argument(recover, recovery)
 
         async def open_it() -> LedgerReader:
             metadata = await self.get_versioned_metadata(ledger_id)

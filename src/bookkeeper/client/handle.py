@@ -7,10 +7,9 @@ from ..metadata.ledger_metadata import LedgerMetadata
 from ..protocol.digest import Digest
 from ..quorum.distribution import schedule_of
 from .context import ClientContext
-from .deprecated import HidesInternals
 
 
-class LedgerHandle(HidesInternals, deprecated="adopt_metadata"):
+class LedgerHandle:
     """An open ledger with its cached metadata, digest calculator and master key.
 
     Updates from watches, reloads and this client's own changes can arrive in any order, so the metadata is replaced

@@ -40,7 +40,6 @@ from ..types import INVALID_ENTRY_ID
 from ..version import install_hint
 from .arguments import MAX_ENTRY_ID, entry_id_list
 from .context import ClientContext
-from .deprecated import poll_timeout_argument
 from .entry import EntrySpan, LastConfirmedAndEntry, LedgerEntry
 from .handle import LedgerHandle
 from .reads.batch import decode_spans, read_batch, read_packed, truncated
@@ -371,19 +370,17 @@ class ReadableLedger(LedgerHandle):
         return self.last_add_confirmed
 
     async def read_last_add_confirmed_and_entry(
-        self, entry_id: int, *, poll_timeout: float | None = None, parallel: bool = False, timeout: float | None = None
+        self, entry_id: int, *, poll_timeout: float, parallel: bool = False
     ) -> LastConfirmedAndEntry:
         """Wait until an entry is confirmed, then return the LAC and the entry.
 
         The entry is None if the poll expires, or if the ledger is closed before `entry_id`.
 
-        - `poll_timeout`: the seconds to wait. Required.
+        - `poll_timeout`: the seconds to wait.
         - `parallel`: poll all replicas at once.
-        - `timeout`: deprecated alias of `poll_timeout`.
 
         Raises the errors of `read`.
         """
-        poll_timeout = poll_timeout_argument(poll_timeout, timeout)
         if entry_id < 0:
             raise IncorrectParameterError(f"entry {entry_id} is negative", ledger_id=self.id)
         self._check_open()

@@ -21,7 +21,7 @@ WATCH_RETRY_SECONDS = 1.0
 """Seconds until a failed metadata watch is restarted."""
 
 
-class LedgerReader(ReadableLedger, deprecated="follow_metadata"):
+class LedgerReader(ReadableLedger):
     """A read handle, returned by `BookKeeper.open_ledger`.
 
     Use it with `async with`, or call `close`. A reader that is garbage collected while it watches the ledger's metadata

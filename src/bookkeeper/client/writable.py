@@ -66,9 +66,7 @@ _get_running_loop = asyncio._get_running_loop
 """Like `asyncio.get_running_loop`, but returns None if no loop is running, as in a forked process."""
 
 
-class WritableLedger(
-    ReadableLedger, deprecated="change_ensemble client_closed copies_missed expect_absent_bookies give_up rest"
-):
+class WritableLedger(ReadableLedger):
     """Operations shared by `LedgerWriter` and `LedgerAdvWriter`."""
 
     __slots__ = ("_active", "_loop", "_unchecked_limit")  # accessed by every append

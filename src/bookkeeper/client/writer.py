@@ -21,7 +21,7 @@ ENTRY_BYTES = 64
 """Approximate bytes of an add frame besides its payload."""
 
 
-class LedgerWriter(WritableLedger, deprecated="confirm_many send_many"):
+class LedgerWriter(WritableLedger):
     """The writer of a ledger, returned by `BookKeeper.create_ledger`. Entry ids start at 0.
 
     Leaving `async with` closes the ledger. A cancelled append may still become part of the ledger.

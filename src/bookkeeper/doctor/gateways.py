@@ -12,7 +12,6 @@ from ..metadata.members import HasNodes
 from ..metadata.stores.records.store import RoleRefused
 from ..metadata.values import MACHINE_ID
 from ..security.settings import ClientSecurity
-from ..streams.features import Feature
 
 PROBE_SECONDS = 5.0
 
@@ -34,6 +33,5 @@ async def _node_addresses(driver: MetadataDriver, bookies: Iterable[BookieServic
     assert isinstance(driver, HasNodes)
     hosts = {each.properties.get(MACHINE_ID): rpc.host for each in bookies if (rpc := each.bookie_rpc())}
     with suppress(RoleRefused):
-        levels = await driver.running_nodes()
-        return {hosts.get(name, name) for name, level in levels.items() if Feature.PROFILE_ROLES.suits_format(level)}
+        return {hosts.get(name, name) for name in await driver.running_nodes()}
     return {host for name, host in hosts.items() if name}

@@ -47,9 +47,9 @@ class Namespace(Streams):
 
             await finish_unattended(self)
 
-    async def _sweep_topics(self, upgraded: bool) -> None:
+    async def _sweep_topics(self) -> None:
         if await self.context.tree.get(f"{self.path}/{KAFKA}") is not None:
-            await self._list_sweeper.sweep(upgraded)
+            await self._list_sweeper.sweep()
 
     @cached_property
     def _list_sweeper(self) -> ListSweeper:

@@ -20,7 +20,6 @@ from ..metadata.api import MetadataDriver
 from ..metadata.cluster_state.observations import Observations, demoted_in
 from ..processes.supervisor import Child, on_stop_signal, write_line
 from ..runtime import Runtime, TaskScope
-from ..streams.features import Feature
 from . import checks, defaults
 from .addresses import aliases
 from .certificates import NodeCertificates
@@ -35,7 +34,6 @@ from .etcd.storage import MemberStorage
 from .gateway.server import Gateway
 from .join_file import JoinFile, loopback_address
 from .members import Members
-from .moving import format_level
 from .plan import NodeOptions, Plan
 from .proof import Caller, Proof, check_not_moved, instance_of
 from .revocations import Revocations
@@ -47,9 +45,6 @@ log = logging.getLogger(__name__)
 
 RESTART_SECONDS = 600.0
 """How long a restart may keep the turn."""
-
-LEVEL_SECONDS = 30.0
-"""The interval of checks for `metadata upgrade`."""
 
 RECONNECT_SECONDS = 2.0
 
@@ -169,7 +164,6 @@ class _JoinedSupervisor(NodeSupervisor):
         self._tasks.spawn(space.run(), name="space")
         self._tasks.spawn(self._obey(), name="state")
         self._tasks.spawn(self._call_back(), name="calls")
-        self._tasks.spawn(self._record_level(), name="level")
         self._tasks.spawn(self._follow_demotions(), name="demotions")
         self._tasks.spawn(node.certificates.keep(keeper.host, self._connect, self._restart_in_turn), name="certs")
         try:
@@ -213,16 +207,6 @@ class _JoinedSupervisor(NodeSupervisor):
             await self._round.wait()
             if self._keeper.view is not None:
                 await caller.call_back(self._keeper.view)
-
-    async def _record_level(self) -> None:
-        """Record that machines may move, because `cluster move` must know that while etcd is down."""
-        storage = self._node.member.storage
-        while storage.record.format_level is None:
-            with suppress(BookKeeperError, OSError):  # others log the failures of the store and the disk
-                async with self._connect() as driver:
-                    if Feature.MOVING_MACHINES.suits_format(level := await format_level(driver)):
-                        storage.save(replace(storage.record, format_level=level))
-            await asyncio.sleep(LEVEL_SECONDS)
 
     async def _follow_demotions(self) -> NoReturn:
         own = self._plan.shared.get("machineId", self._address)

@@ -8,14 +8,9 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from ..errors import ConfigurationError, MetadataError, NotFoundError, UnsafeOperationError
-from ..metadata.api import MetadataDriver
-from ..metadata.cluster_state.bookie_records import cluster_directory
-from ..metadata.cluster_state.format_level import UPGRADE_COMMAND, read_format_level
+from ..errors import ConfigurationError, MetadataError, NotFoundError
 from ..runtime import Runtime
-from ..streams.features import Feature
 from .addresses import Address, Addresses, address_of, machine_at, merged
-from .ca_replacement import open_cluster
 from .directory import NodeDirectory
 from .etcd.registry import RETIRED
 from .etcd.storage import MemberStorage
@@ -23,35 +18,19 @@ from .join_file import JoinFile
 from .machines import open_machines
 
 
-async def format_level(driver: MetadataDriver) -> int:
-    return await read_format_level(driver.tree, await cluster_directory(driver))
-
-
-async def move(runtime: Runtime, path: Path, directory: Path, moves: Mapping[str, str], *, force: bool) -> JoinFile:
-    """Rewrite the join file at `path`, and return its contents. Raises `BookKeeperError` or `OSError`.
-
-    `force` stands in for the format level if etcd does not respond.
-    """
+async def move(runtime: Runtime, path: Path, directory: Path, moves: Mapping[str, str]) -> JoinFile:
+    """Rewrite the join file at `path`, and return its contents. Raises `BookKeeperError` or `OSError`."""
     join = JoinFile.read(path)
     record = MemberStorage(runtime.files, NodeDirectory(runtime.files, directory), join).record
     join = replace(join.knowing(record.addresses), hosts=record.hosts)
-    published, states, level = record.addresses, record.states, record.format_level
-    with suppress(MetadataError):
+    published = record.addresses
+    states = record.states
+    with suppress(MetadataError):  # while etcd is down, the node's record is all that is known
         async with open_machines(runtime, join) as machines:
             view = await machines.view(attempts=1)
-        join, published, states = machines.join, merged(published, view.addresses), {**view.states}
-        async with open_cluster(runtime, join) as cluster:
-            level = await format_level(cluster.driver)
-    if level is None and not force:
-        raise UnsafeOperationError(
-            f"etcd does not respond, and {directory} has no record of `{UPGRADE_COMMAND}`, which a move needs: correct "
-            "--dir. If no machine will run release 0.5.0 again, pass --force, and upgrade afterwards. "
-            "Nothing was changed"
-        )
-    if level is not None and not Feature.MOVING_MACHINES.suits_format(level):  # 0.5.0 takes a name for an address
-        raise UnsafeOperationError(
-            f"release 0.5.0 cannot follow a machine that moves: first run `{UPGRADE_COMMAND}`. Nothing was changed"
-        )
+        join = machines.join
+        published = merged(published, view.addresses)
+        states = {**view.states}
     hosts = {each for each in (join.host, *join.hosts, *states) if states.get(each) != RETIRED}
     join = with_moves(join, hosts, published, moves, runtime.wall_ms())
     _rewrite(path, join)

@@ -1,7 +1,8 @@
 """Creates, lists and revokes the profiles of a secure cluster.
 
-A native profile is a certificate. In an upgraded cluster it is revocable, and listed in `metadata.profile_list`. Before
-that, the CA signs it directly, so etcd accepts it for as long as that CA. An *irrevocable* profile has this record:
+A native profile is a revocable certificate, listed in `metadata.cluster_state.profile_list`. Before a cluster's
+`metadata upgrade`, earlier releases let the CA sign it directly, so etcd accepts it for as long as that CA. Such an
+*irrevocable* profile has this record:
 
     <namespace>/.profiles/<name>    a JSON object with `"v": 1` and the fingerprint of that CA
 
@@ -20,7 +21,6 @@ from typing import NamedTuple
 
 from ..errors import AlreadyExistsError, ConfigurationError, NotFoundError, UnsafeOperationError
 from ..metadata.cluster_state.bookie_records import cluster_directory
-from ..metadata.cluster_state.format_level import UPGRADE_COMMAND, read_format_level, require_nodes
 from ..metadata.cluster_state.profile_list import FORMAT, Issued, ProfileList, StoredProfiles
 from ..metadata.members import HasNodes
 from ..namespace.namespace import Namespace
@@ -29,7 +29,7 @@ from ..security.access import Role, utc_text
 from ..security.cluster_ca import CA_DAYS
 from ..security.profiles import kafka_profile, native_profile
 from ..security.secret_files import write_secret
-from ..streams.features import Feature
+from ..streams.format_check import PROFILES
 from ..streams.names.discovery import find_namespaces
 from ..topics.acls import WILDCARD, Acl, AclFilter, Acls, Operation, PatternType, ResourceType
 from ..topics.credentials import Credentials
@@ -38,7 +38,6 @@ from ..topics.revocations import UnsavedRevocation
 from .ca_replacement import POLL_SECONDS, JoinedCluster
 from .defaults import DAY
 
-DIRECTORY = ".profiles"
 LISTENER = "SASL_SSL"
 
 CONFIRM_SECONDS = 45.0
@@ -79,8 +78,7 @@ class Created(NamedTuple):
     """A new native profile."""
 
     path: Path
-    certificate: Issued | None
-    """None if it is irrevocable."""
+    certificate: Issued
     earlier: list[Profile]
     """The files of that name that stay valid."""
 
@@ -121,19 +119,10 @@ class Profiles:
         self._cluster = cluster
         self._namespace = namespace
         self._tree = namespace.context.tree
-        self._directory = f"{namespace.path}/{DIRECTORY}"  # backups cover only namespaces
         self._ca = cluster.join.authority()
 
     async def _stored(self) -> StoredProfiles:
         return StoredProfiles(self._cluster.driver.tree, await cluster_directory(self._cluster.driver))
-
-    async def _allows(self, feature: Feature) -> bool:
-        driver = self._cluster.driver
-        return feature.suits_format(await read_format_level(driver.tree, await cluster_directory(driver)))
-
-    async def _is_upgraded(self) -> bool:
-        is_allowed = await self._allows(Feature.PROFILE_ROLES)
-        return is_allowed or bool(await (await self._stored()).read())  # a restore can lower the level
 
     async def create_native(
         self, name: str, out: Path, *, replace: bool, role: str | None = None, seconds: float | None = None
@@ -143,19 +132,11 @@ class Profiles:
         The role and the lifetime default to those of the profile that it replaces, so that a renewal adds no rights.
         A new profile needs a role.
         """
-        path, uri, certificate = out / f"{name}.profile", self._cluster.join.uri, None
+        await self._namespace.context.formats.require_current()
+        path = out / f"{name}.profile"
         earlier = await self._check_new(name, "native", [path], replace)
         role = role or await self._role_to_keep(name, replace=replace)
-        if await self._is_upgraded():
-            certificate, data = await self._issue(name, role, seconds, inherits=replace)
-        elif seconds or role != Role.FULL:
-            raise UnsafeOperationError(
-                f"release 0.5.0 enforces no role or expiry: upgrade all nodes and clients, and run `{UPGRADE_COMMAND}`"
-            )
-        else:
-            data = native_profile(name, uri, self._ca)
-            await self._tree.make(record := f"{self._directory}/{name}")
-            await self._tree.write(record, _FORMAT.encode(_Record(self._ca.fingerprint)))
+        certificate, data = await self._issue(name, role, seconds, inherits=replace)
         write_secret(path, data)
         return Created(path, certificate, [each for each in earlier if each.works])
 
@@ -173,16 +154,10 @@ class Profiles:
         )
 
     async def _issue(self, name: str, role: str, seconds: float | None, *, inherits: bool) -> tuple[Issued, bytes]:
-        await require_nodes(self._cluster.driver, Feature.PROFILE_ROLES.format_level)
         known = await (stored := await self._stored()).read()
         if len(FORMAT.encode(known)) > MAX_LIST_BYTES:
             raise UnsafeOperationError("the list of profiles is full: remove replaced files with `revoke --earlier`")
         last = known.newest().get(name) if inherits else None
-        is_first_writer = role == Role.WRITE and all(each.role != role for each in known.certificates)
-        if is_first_writer and not await self._allows(Feature.WRITER_ROLE):
-            raise UnsafeOperationError(
-                f"release 0.6.0 lacks the role write: upgrade all nodes and clients, and run `{UPGRADE_COMMAND}`"
-            )
         if seconds is None and last and last.expires_ms:
             seconds = max(1, round((last.expires_ms - last.issued_ms) / 1000))
         issued_ms = known.next_time(name, self._cluster.runtime.wall_ms())
@@ -232,7 +207,7 @@ class Profiles:
         """Return the records by path. Those of all namespaces count, because a certificate is valid in all."""
         paths = []
         for namespace in sorted({self._namespace.path, *await find_namespaces(self._tree)}):
-            if listing := await self._tree.children(directory := f"{namespace}/{DIRECTORY}"):
+            if listing := await self._tree.children(directory := f"{namespace}/{PROFILES}"):
                 paths += [f"{directory}/{name}" for name in listing.names]
         nodes = zip(paths, await self._tree.get_fresh(paths) if paths else (), strict=True)
         return {path: record for path, node in nodes if node and (record := _FORMAT.decode_or_none(node.data))}
@@ -281,9 +256,8 @@ class Profiles:
                 return None
             raise NotFoundError(f"there is no profile {name!r}: see `bookkeeper profile list`")
         if any(each.kind == "native" and each.works and not each.created for each in found):
-            first = "" if await self._is_upgraded() else f"run `{UPGRADE_COMMAND}` to make new profiles revocable, and "
             raise UnsafeOperationError(
-                f"{name} has a file from before the cluster's upgrade, which only a new CA shuts out: {first}complete "
+                f"{name} has a file from before the cluster's upgrade, which only a new CA shuts out: complete "
                 "`bookkeeper cluster replace-ca`. Nothing was changed"
             )
         if kafka := [each for each in found if each.kind == "kafka"]:

@@ -107,10 +107,10 @@ class Proof:
     def _peers(self, view: View | None) -> Peers:
         if view is None:
             return Peers.ABSENT if self._runtime.now() - self._absent_since >= ELECTION_SECONDS else Peers.UNKNOWN
-        others = [each for host, each in view.present.items() if host != self._join.host]
-        if any(each.instance for each in others):
-            return Peers.SILENT if self._is_store_full else Peers.CALLING
-        return Peers.OLDER if others else Peers.SILENT
+        has_running_peer = any(host != self._join.host for host in view.present)
+        if has_running_peer and not self._is_store_full:
+            return Peers.CALLING
+        return Peers.SILENT
 
     def _has_twin(self, view: View | None) -> bool:
         report = view.present.get(self._join.host) if view else None

@@ -16,12 +16,9 @@ from typing import NoReturn
 from ..errors import BookKeeperError, text_of
 from ..metadata.api import MetadataDriver
 from ..metadata.cluster_state.bookie_records import cluster_directory
-from ..metadata.cluster_state.format_level import FORMAT_LEVEL, read_format_level
 from ..metadata.cluster_state.profile_list import FORMAT, ProfileList, StoredProfiles
-from ..metadata.members import HasNodes
 from ..security.access import REVOKED, REVOKED_FILE, Revoked
 from ..security.secret_files import update_secret
-from ..streams.features import Feature
 from .certificates import Connect
 
 log = logging.getLogger(__name__)
@@ -63,7 +60,7 @@ class Revocations:
                 self._withdraw()
 
     async def _follow(self, machine: str, driver: MetadataDriver) -> None:
-        stored = StoredProfiles(driver.tree, directory := await cluster_directory(driver))
+        stored = StoredProfiles(driver.tree, await cluster_directory(driver))
         async with aclosing(driver.tree.watch(stored.path)) as changes:
             async for _ in changes:
                 self._known = self._known.merged(await stored.read())
@@ -73,10 +70,6 @@ class Revocations:
                     await stored.merge(self._known)
                 if self._known:
                     await stored.confirm(machine, self._known)
-                level = FORMAT_LEVEL if self._known else await read_format_level(driver.tree, directory)
-                is_upgraded = Feature.PROFILE_ROLES.suits_format(level)
-                if is_upgraded and isinstance(driver, HasNodes):  # a new or recovered etcd does not exclude them yet
-                    await driver.exclude_older_nodes()
                 self._problem = ""
 
     def _withdraw(self) -> None:

@@ -32,6 +32,7 @@ from ..errors import (
     Unsupported,
 )
 from ..metadata.api import MetadataDriver, Versioned
+from ..metadata.cluster_state.format_level import LEVEL_WITH_RECEIPTS
 from ..metadata.cluster_state.restores import UNREPORTED_REMEDY, RestoreRecords
 from ..metadata.cluster_state.roll_forward import ACCESS, BASELINE, FOUND, MOVED, REPORT, SETTLED, RollForwardState
 from ..metadata.members import HasNodes
@@ -39,7 +40,6 @@ from ..metadata.tree import Check
 from ..runtime.concurrency import gather_bounded
 from ..streams.dlsn import DLSN
 from ..streams.errors import SegmentFormatError
-from ..streams.features import Feature
 from ..streams.formats.binding import Binding, encode_binding
 from ..streams.formats.label import Action, Kind, Label
 from ..streams.names.lock import LogLock
@@ -263,7 +263,7 @@ class _Attempt:
     def _may_lack_decisions(self, labels: Sequence[Label]) -> bool:
         """Return whether older releases may have been in use, or several bookies are gone or have lost data."""
         baseline, ledgers = self._baseline, self._ledgers
-        if self._may_lack_receipts() or not Feature.DECISION_RECEIPTS.suits_format(baseline.format_level):
+        if self._may_lack_receipts() or baseline.format_level < LEVEL_WITH_RECEIPTS:
             return True
         recent = (each for each in labels if each.ledger_id >= baseline.first_id and not each.decision)
         return any(each.stamp is None for one in recent for each in one.streams) or ledgers.may_have_lost_ledgers

@@ -27,11 +27,8 @@ S = TypeVar("S", bound=StoreSettings)
 ProfilePath = str | os.PathLike[str]
 
 
-def native_profile(
-    name: str, uri: str, ca: ClusterCa, identity: Identity | None = None, role: str = Role.FULL
-) -> bytes:
-    """Return a profile, by default an irrevocable one with a new key. Tools such as curl can use it as a PEM file."""
-    identity = identity or ca.issue_client(name)
+def native_profile(name: str, uri: str, ca: ClusterCa, identity: Identity, role: str = Role.FULL) -> bytes:
+    """Return a profile with this key and certificate. Tools such as curl can use it as a PEM file."""
     notice = f"# {name}: a secret that gives {ACCESS[role]}. Further settings may be added."
     text = f"{PROFILE_HEADER}\n{notice}\nmetadataServiceUri={escape(uri)}\n\n"
     return text.encode() + identity.key + identity.chain + ca.pem

@@ -1,4 +1,4 @@
-"""The registrations of a namespace's running brokers (spec broker §6.1). They decide which formats streams may use."""
+"""The registrations of a namespace's running brokers (spec broker §6.1)."""
 
 from __future__ import annotations
 
@@ -12,15 +12,14 @@ from .names.paths import KAFKA
 
 SEQUENCE_DIGITS = 10
 
-RELEASES = "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"
-"""The earlier releases, by the feature level that their brokers register."""
+LEVEL = 5
+"""What a broker of release 0.7.0 or later registers. Release 0.7.0 turns features off beside a lower level."""
 
-LEVEL = len(RELEASES)
-"""The feature level of this release."""
+EXCLUSION_PREFIX = "this-namespace-needs-a-release-after-"
+"""Starts the name of an empty record among the registrations, and is followed by a release's number. Brokers up to that
+release cannot parse the record, so they fail to start, and print its name."""
 
-FENCES = {level: f"this-namespace-needs-a-release-after-{RELEASES[level - 1]}" for level in range(1, LEVEL + 1)}
-"""For a feature level: an empty record among the registrations. Brokers below that level cannot parse it, so they fail
-to start, and print its name."""
+EXCLUSION = f"{EXCLUSION_PREFIX}0.6.0"
 
 
 class Endpoint(NamedTuple):
@@ -42,11 +41,11 @@ class Node(NamedTuple):
     path: str = ""
     """Its ephemeral record."""
     level: int = 0
-    """The feature level of its release (`features`)."""
+    """`LEVEL`, or less for a broker of release 0.6.0 or earlier."""
     acls: bool = False
     """Whether it enforces ACLs."""
     tls: list[str] | None = None
-    """The names of its listeners with TLS. Unknown below level 3."""
+    """The names of its listeners with TLS. None up to release 0.4.0."""
     machine: str | None = None
     """Its `machineId`, if it has one."""
 
@@ -87,7 +86,7 @@ async def registered_brokers(
     directory = brokers_directory(namespace)
     listing = await tree.children(directory, fresh=True)
     names = sorted(listing.names if listing else (), key=age_rank)
-    paths = [f"{directory}/{name}" for name in names if name not in FENCES.values()]
+    paths = [f"{directory}/{name}" for name in names if not name.startswith(EXCLUSION_PREFIX)]
     nodes = {node.path: node for node in (known or {}).values()}
     unknown = [path for path in paths if path not in nodes]
     for path, record in zip(unknown, await tree.get_many(unknown), strict=True):

@@ -13,7 +13,7 @@ from ..metadata.tree import RecordTree
 from ..runtime.tasks import overlapped
 from .archive.allowed import AllowedArchives
 from .decisions import DecisionReceipts
-from .features import Features
+from .format_check import FormatCheck
 from .formats.label import Decision
 from .names.federation import Federation
 from .names.lock import LogLock
@@ -50,7 +50,7 @@ class NamespaceContext:
         self.tree = tree = SharedReads(tree, self.runtime)
         self.gate = RestoreGate(client, tree if in_cluster_store else client.context.driver.tree, path, roll_forward)
         self.path = path
-        self.features = Features(client, tree, path)
+        self.formats = FormatCheck(client, tree, path)
         self.logs = Logs(tree, path)
         self.federation = Federation(tree, path) if federated else None
         self.ledgers = StreamLedgers(client, replication or Replication())

@@ -30,9 +30,6 @@ class Guards:
         """Return a stream's stored policy, with the retention that brokers apply if it is a topic's partition."""
         return own
 
-    async def prepare_compaction(self) -> None:
-        """Keep out the brokers that cannot serve a compacted stream."""
-
     def attach(self, stream: Stream, writer: StreamWriter) -> None:
         """Watch the records of a new writer."""
 

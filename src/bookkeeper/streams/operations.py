@@ -15,7 +15,6 @@ from typing import Any, Self, TypeVar
 from urllib.parse import unquote
 
 from ..client.client import BookKeeper
-from ..client.deprecated import HidesInternals
 from ..client.opening import Opening
 from ..errors import (
     BookKeeperError,
@@ -55,14 +54,13 @@ from .reading.subscriptions import Subscriptions
 from .reading.verify import CheckedSegment, verify_stream
 from .restore_gate import RollForward
 from .retention.choice import OffloadedFiles, RetentionPolicy, checked_choice
-from .retention.offloaded import Offloaded, OffloadIndex
+from .retention.offloaded import Offloaded
 from .retention.policies import StreamPolicy
 from .retention.truncation import Retained
 from .rows.ddl import parse_columns
 from .rows.schema import StreamSchema
 from .segments.ledgers import Replication
 from .segments.orphans import GRACE_SECONDS
-from .segments.store import SegmentStore
 from .settings import require_columns
 from .stream import Stream, changing_settings, check_no_files, check_unused_name, rename_stream
 from .subscriber_receipts import changing_subscriber
@@ -109,7 +107,7 @@ class StreamInfo:
         return sum(segment.stored_records for segment in self.segments)
 
 
-class Streams(HidesInternals, deprecated="offloads release_offloaded segment_store", internal="context"):
+class Streams:
     """The streams of a namespace. Applications get a `Namespace`, which adds topics."""
 
     def __init__(
@@ -345,12 +343,6 @@ class Streams(HidesInternals, deprecated="offloads release_offloaded segment_sto
         """
         return await recover_abandoned(self.context, name)
 
-    async def _segment_store(self, name: str) -> SegmentStore:
-        """Return a caching view of a stream's segments, for repeated polling. Raises `StreamNotFoundError`."""
-        store = (await self._stream(name)).segments
-        store.rereads_counters = True
-        return store
-
     # --- truncation and maintenance ---
 
     async def truncate(self, name: str, before: DLSN | str, *, delete: bool = False, force: bool = False) -> Retained:
@@ -442,7 +434,7 @@ class Streams(HidesInternals, deprecated="offloads release_offloaded segment_sto
     async def _finish_transactions(self) -> None:
         """Overridden by `Namespace`, which knows topics."""
 
-    async def _sweep_topics(self, upgraded: bool) -> None:
+    async def _sweep_topics(self) -> None:
         """Overridden by `Namespace`, which knows topics."""
 
     async def run_maintenance(self, *, interval: float = 60.0, orphan_grace: float = GRACE_SECONDS) -> None:
@@ -841,17 +833,6 @@ class Streams(HidesInternals, deprecated="offloads release_offloaded segment_sto
         self.context.check_writable()
         with_receipt = partial(changing_subscriber, self.context, name)
         return Subscriptions(self.context.tree, self.context.logs.paths(name), segments, with_receipt)
-
-    async def _release_offloaded(self, name: str, segments: Sequence[SegmentMetadata]) -> Sequence[SegmentMetadata]:
-        """Delete the ledgers of a stream's oldest segments for the offload job, which has verified their files.
-
-        Returns the deleted segments. Raises `StreamNotFoundError`, `StreamConflictError`.
-        """
-        return await (await self._writable(name)).release_offloaded(segments)
-
-    def _offloads(self, name: str) -> OffloadIndex:
-        """Return the index of a stream's offloaded segments. Raises `InvalidStreamNameError`."""
-        return self.context.offloads(name)
 
     def list(self, prefix: str = "", *, recursive: bool = False) -> AsyncGenerator[str, None]:
         """Yield the names of the streams directly below `prefix` in ascending order; with `recursive`, of all below it.

@@ -76,8 +76,6 @@ class PolicyUpdate:
             if sets_retention:
                 own = await self._guards.with_topic_limits(self._name, own)
             policy = changed_policy(own, await self._context.defaults.own_policy(), changes)
-            if policy.compaction not in (None, own.compaction):
-                await self._guards.prepare_compaction()
             return await self._checked(policy)
 
         await self._store(derive, sets_retention=sets_retention)

@@ -16,7 +16,6 @@ from ..errors import IncorrectParameterError, StreamConflictError, Unsupported
 from ..metadata.transactions import TreeTransaction, transact
 from ..metadata.tree import RecordTree
 from .errors import SchemaError
-from .features import Feature, older_brokers
 from .formats.keyed import Codec
 from .formats.label import StreamLabel
 from .names.logs import LogRecords, Logs
@@ -109,22 +108,13 @@ class SettingsRecord:
 
         await self._change(changed)
 
-    async def older_brokers(self, feature: Feature) -> list[int]:
-        """Return the node ids of the namespace's registered brokers that lack a feature."""
-        return sorted(node.id for node in await older_brokers(self._tree, self._namespace, feature))
-
     async def merging_enabled(self) -> bool:
         """Return whether the namespace's streams may merge segments."""
         defaults = await self._records.get()
         return defaults is not None and defaults.value.get(MERGING_ENABLED) is True
 
     async def enable_merging(self) -> None:
-        """Allow the namespace's streams to merge segments. Raises `Unsupported`, `StreamConflictError`."""
-        if older := await self.older_brokers(Feature.MERGING):
-            raise Unsupported(
-                "merging cannot be enabled while a broker of release 0.3.0 or earlier is registered: upgrade or stop "
-                f"broker {', '.join(map(str, older))}"
-            )
+        """Allow the namespace's streams to merge segments. Raises `StreamConflictError`."""
         await SettingsRecord(self._tree, self._namespace).update(lambda own: {**own, MERGING_ENABLED: True})
 
     async def _check_compaction(self, _policy: StreamPolicy, /) -> None:
@@ -168,8 +158,6 @@ class StreamSettings(SettingsRecord):
         if (policy.codec or defaults.get(CODEC)) != Codec.KV1:
             raise IncorrectParameterError(f"stream {self._name} can be compacted only with the codec kv1 (--codec kv1)")
         await self.check_compactable()
-        if await self.older_brokers(Feature.COMPACTION):
-            raise Unsupported("compaction cannot be enabled while a broker of release 0.2.0 is registered: upgrade it")
 
     async def merge_rule(self, compaction: CompactionPolicy | None) -> MergeRule | None:
         """Return how the stream merges segments under this compaction policy, or None if it does not."""

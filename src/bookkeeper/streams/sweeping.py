@@ -16,7 +16,6 @@ from ..metadata.transactions import TreeTransaction, transact
 from ..metadata.tree import Delete, RecordTree
 from .context import NamespaceContext
 from .dlsn import DLSN
-from .features import Feature
 from .names.directories import delete_each, drop_name, drop_unused_names
 from .names.paths import SIDE_RECORDS, LogPaths, SideRecord
 from .names.retired import fold_retired
@@ -27,14 +26,13 @@ log = logging.getLogger(__name__)
 FIRST_POSITION = DLSN(1, 0, 0)
 
 
-async def sweep(context: NamespaceContext, sweep_topics: Callable[[bool], Awaitable[None]]) -> None:
-    """Sweep a namespace once, and only log failures. `sweep_topics` is told whether the cluster is upgraded."""
+async def sweep(context: NamespaceContext, sweep_topics: Callable[[], Awaitable[None]]) -> None:
+    """Sweep a namespace once, and only log failures."""
     store = context.client.context.driver
     with _logged("records"):
         if context.federation is not None or await _is_restoring(context):
             return
         directory = await store.cluster_directory()
-        upgraded = await context.features.allows(Feature.SWEEPING)
         names: Sequence[str] = ()
         if not any(f"{each}/".startswith(f"{context.path}/") for each in (directory, context.tree.cluster_parent)):
             with _logged("names"):  # not among the cluster's own records, some of which are empty
@@ -43,10 +41,9 @@ async def sweep(context: NamespaceContext, sweep_topics: Callable[[bool], Awaita
         with _logged("settings"):
             await _drop_side_records(context, set(names))
         with _logged("rows of topics"):
-            await sweep_topics(upgraded)
-        if upgraded:
-            await fold_retired(context.tree, context.path)
-            await drop_unused_sinks(context)
+            await sweep_topics()
+        await fold_retired(context.tree, context.path)
+        await drop_unused_sinks(context)
 
 
 async def _is_restoring(context: NamespaceContext) -> bool:

@@ -7,7 +7,6 @@ import contextlib
 from ..client import client as aio
 from ..client import reader as aio_reader
 from ..client import writer as aio_writer
-from ..client.deprecated import recover_argument
 from ..config import ClientConfiguration
 from ..errors import ClientClosedError
 from ..metadata.api import MetadataDriver
@@ -83,7 +82,6 @@ class BookKeeper(ClosedAtExit, BookKeeperCalls):
         digest: DigestType | None = None,
         recover: bool = False,
         keep_update_metadata: bool = False,
-        recovery: bool | None = None,
         timeout: float | None = None,
     ) -> LedgerReader:
         """Open a ledger for reading. Its writer is not affected unless `recover` is set."""
@@ -91,7 +89,7 @@ class BookKeeper(ClosedAtExit, BookKeeperCalls):
             ledger_id,
             password=password,
             digest=digest,
-            recover=recover_argument(recover, recovery),
+            recover=recover,
             keep_update_metadata=keep_update_metadata,
         )
         return LedgerReader(self._call(opening, timeout), self._thread)
@@ -102,12 +100,11 @@ class BookKeeper(ClosedAtExit, BookKeeperCalls):
         *,
         recover: bool = False,
         keep_update_metadata: bool = False,
-        recovery: bool | None = None,
         timeout: float | None = None,
     ) -> LedgerReader:
         """Open a ledger with the password and digest type stored in its metadata."""
         opening = self._client.open_ledger_as_admin(
-            ledger_id, recover=recover_argument(recover, recovery), keep_update_metadata=keep_update_metadata
+            ledger_id, recover=recover, keep_update_metadata=keep_update_metadata
         )
         return LedgerReader(self._call(opening, timeout), self._thread)
 

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Self
 from ..client import reader as aio_reader
 from ..client import writer as aio_writer
 from ..client.arguments import Payload, check_integer, check_payloads
-from ..client.deprecated import poll_timeout_argument
 from ..client.entry import LastConfirmedAndEntry, LedgerEntry
 from ..client.readable import ReadableLedger
 from ..config import ClientConfiguration
@@ -72,15 +71,12 @@ class Readable(ReadableCalls):
         return self.entries()
 
     def read_last_add_confirmed_and_entry(
-        self, entry_id: int, *, poll_timeout: float | None = None, parallel: bool = False, timeout: float | None = None
+        self, entry_id: int, *, poll_timeout: float, parallel: bool = False, timeout: float | None = None
     ) -> LastConfirmedAndEntry:
         """Wait up to `poll_timeout` seconds for an entry. Returns the LAC, and the entry or None.
 
-        `timeout` limits the whole call. Passing it without `poll_timeout` is deprecated, and sets the polling time
-        instead.
+        `timeout` limits the whole call.
         """
-        if poll_timeout is None:
-            poll_timeout, timeout = poll_timeout_argument(None, timeout), None
         polling = self._ledger.read_last_add_confirmed_and_entry(entry_id, poll_timeout=poll_timeout, parallel=parallel)
         return self._call(polling, timeout)
 

@@ -13,7 +13,6 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from ..errors import ConfigurationError, NotFoundError
-from ..streams.features import Feature
 from ..streams.operations import Streams
 from .acls import (
     AUTHORIZER_ADVICE,
@@ -81,9 +80,8 @@ class AclAdmin:
     async def add(self, acls: Iterable[Acl]) -> None:
         """Store the ACLs that do not exist yet.
 
-        Raises `InvalidAclError`, also for an ACL that could never match a request; `TopicLimitError`; `OldBrokerError`
-        for an address range while a broker that would ignore it is running; `ConfigurationError` while a broker
-        without an authorizer is running.
+        Raises `InvalidAclError`, also for an ACL that could never match a request; `TopicLimitError`;
+        `ConfigurationError` while a broker without an authorizer is running.
         """
         valid = [Acl.from_codes(*acl) for acl in acls]
         for acl in valid:
@@ -158,5 +156,5 @@ class UserAdmin:
         return bytes.fromhex((uuid() + uuid()).replace("-", ""))
 
     async def ignored_at(self) -> builtins.list[str]:
-        """Return the addresses of the running brokers that are too old to accept stored users."""
-        return [node.address for node in await self._namespace.context.features.older_brokers(Feature.STORED_USERS)]
+        """Return an empty list, because every broker that can run beside this release accepts stored users."""
+        return []

@@ -15,11 +15,10 @@ from typing import Any, NamedTuple
 
 from ..errors import InvalidArgumentError, StreamMetadataError
 from ..record_format import RecordFormat, Style
-from ..streams.features import Feature
 from ..streams.formats.label import Action
 from ..streams.operations import Streams
 from .access_lists import AccessList
-from .errors import OldBrokerError, TopicError, TopicLimitError
+from .errors import TopicError, TopicLimitError
 from .hosts import is_range, parse_range
 from .lists import Keyed
 from .topic import DIRECTORY
@@ -217,17 +216,11 @@ class Acls:
         return (await read_stored(self)).acls
 
     async def add(self, acls: Iterable[Acl]) -> None:
-        """Store the ACLs that do not exist yet. Raises `InvalidAclError` and `TopicLimitError`, and for an address
-        range `OldBrokerError` while a broker that would ignore it is registered."""
+        """Store the ACLs that do not exist yet. Raises `InvalidAclError` and `TopicLimitError`."""
         valid = {Acl.from_codes(*acl) for acl in acls}
         for acl in valid:
             check_host(acl.host)
         ranges = {acl for acl in valid if is_range(acl.host)}
-        if ranges and (old := await self._namespace.context.features.older_brokers(Feature.ADDRESS_RANGES)):
-            raise OldBrokerError(
-                "an ACL cannot have an address range while a broker of release 0.3.0 or earlier is registered: upgrade "
-                f"or stop {', '.join(node.address for node in old)}"
-            )
 
         async def change(stored: StoredAcls) -> StoredAcls:
             return StoredAcls(stored.acls | valid, stored.confirmed | ranges)

@@ -19,7 +19,6 @@ from ..errors import BookKeeperError, NoSuchRecord, RecordExists, StreamConflict
 from ..metadata.transactions import TreeTransaction, transact
 from ..metadata.tree import Operation
 from ..runtime.concurrency import gather_bounded
-from ..streams.features import Feature
 from ..streams.names.namespaces import NamespaceSettings, decode_settings, encode_settings, settings_path
 from ..streams.operations import Streams
 from ..streams.retention.policies import StreamPolicy
@@ -27,13 +26,11 @@ from .adoptions import store_adoptions
 from .changes import TopicChanges, stream_in_use
 from .configs import (
     LAGS,
-    LEVELS,
     check_lags,
     check_supported,
     checked_configs,
     compaction_policy,
     effective_policy,
-    for_level,
     merged_configs,
     new_policy,
     with_compaction,
@@ -43,13 +40,11 @@ from .deletions import TopicDeletions
 from .errors import (
     InvalidPartitionsError,
     InvalidTopicConfigError,
-    OldBrokerError,
     TopicExistsError,
     TopicNotFoundError,
 )
 from .growth import Growths
 from .lists import LargeTable
-from .members import exclude_old_brokers
 from .replicas import MIN_INSYNC, check_bookies, min_quorums, with_factor, with_min_insync
 from .tables import FACTORS, Rows
 from .topic import DIRECTORY as DIRECTORY
@@ -204,6 +199,8 @@ class Topics:
         stale, found = await self._survey(stored, names if spare else [name for name in names if name in stored])
         if stale:
             await self.update(lambda topics: {n: None for n, old in stale.items() if _has_id(topics, old)})
+        if found:
+            await self._context.formats.require_current()  # before their streams are marked
         found_ids = await gather_bounded(self._identified, [*found.values()][:spare], CONCURRENT_STREAMS)
         if new := {topic.name: topic for topic in found_ids if topic is not None}:
             if before is not None:
@@ -254,8 +251,6 @@ class Topics:
         configs = checked_configs(configs or {})
         check_lags(configs)
         check_supported(configs, changed=configs)
-        if LEVELS.keys() & configs.keys():
-            configs = merged_configs({}, for_level(configs, await self._context.features.broker_level()))
         topic = with_min_insync(self._new(name, partitions, configs))
         if factor is not None:
             topic = with_factor(topic, factor)
@@ -281,7 +276,7 @@ class Topics:
             refused = await self._refusals(tx, stored.value, topics)
             new = {each.name: each for each in topics if each.name not in refused and not _has_id(stored.value, each)}
             if not dry_run:
-                new = await self._with_leaders(tx, stored.value, await self._with_compaction(new))
+                new = await self._with_leaders(tx, stored.value, _with_compaction_enabled(new))
             listed = await self.topic_list.change_in(tx, stored, new)
             if new and factors:
                 await self._store_factors(tx, listed, factors)
@@ -310,12 +305,6 @@ class Topics:
             elif stream := await self._changes.used_stream(tx, topic, is_listed=False):
                 refused[name] = stream_in_use(topic, stream)
         return refused
-
-    async def _with_compaction(self, new: dict[str, Topic]) -> dict[str, Topic]:
-        names = [name for name, topic in new.items() if topic.requests_compaction]
-        if names:
-            await exclude_old_brokers(self._namespace, Feature.COMPACTION)
-        return new | {name: replace(new[name], compaction_enabled=True) for name in names}
 
     async def _with_leaders(
         self, _tx: TreeTransaction, _stored: Mapping[str, Topic], new: dict[str, Topic], /
@@ -354,13 +343,8 @@ class Topics:
 
         await self.adopt([name])
         planned = await transact(self._tree, check)
-        if planned.grown:
-            try:
-                await exclude_old_brokers(self._namespace, Feature.GROWING_STREAMS, dry_run=dry_run)
-            except OldBrokerError as error:
-                raise InvalidPartitionsError(f"topic {name} is a single stream, and {error}") from None
-            if not dry_run:
-                log.warning(ONLY_PARTITION_0, name)
+        if planned.grown and not dry_run:
+            log.warning(ONLY_PARTITION_0, name)
         if not dry_run:
             await self.growths.record(planned)
         return await self._change(name, change, dry_run)
@@ -406,7 +390,7 @@ class Topics:
         def change(topics: Mapping[str, Topic]) -> dict[str, Topic]:
             topic = _existing(topics, name)
             wanted = checked_configs(changes(topic.configs))
-            configs = merged_configs(topic.configs, for_level(wanted, level))
+            configs = merged_configs(topic.configs, wanted)
             check_supported(configs, changed=wanted)
             changed = replace(topic, configs=configs, state=State.CHANGING)
             if MIN_INSYNC in wanted:
@@ -419,15 +403,12 @@ class Topics:
             return {name: changed}
 
         await self.adopt([name])
-        level = await self._context.features.broker_level()
         stored = await self.stored()
         planned = change(stored)[name]
         if planned.enforced_min_insync != stored[name].enforced_min_insync:
             await check_bookies(self._context, stored[name], planned, await self.policy(planned, 0))
         if planned.compacts and not stored[name].compacts:
             await self._check_compactable(planned)
-        if planned.compacts:
-            await exclude_old_brokers(self._namespace, Feature.COMPACTION, dry_run=dry_run)
         return await self._change(name, change, dry_run)
 
     async def _check_compactable(self, topic: Topic) -> None:
@@ -447,7 +428,7 @@ class Topics:
     async def enable_compaction(self, topics: Sequence[Topic]) -> None:
         """Let `cleanup.policy=compact` take effect for topics that got it under release 0.2.0. Idempotent.
 
-        Raises `OldBrokerError`, `TopicNotFoundError` or `InvalidTopicConfigError`, and then changes no topic.
+        Raises `TopicNotFoundError` or `InvalidTopicConfigError`, and then changes no topic.
         """
 
         def change(stored: Mapping[str, Topic]) -> dict[str, Topic]:
@@ -464,7 +445,6 @@ class Topics:
         for planned in change(await self.stored()).values():
             await self._check_compactable(planned)
         if topics:
-            await exclude_old_brokers(self._namespace, Feature.COMPACTION)
             await self.update(change)
         for topic in topics:
             await self.finish(topic.name)
@@ -531,6 +511,12 @@ class Topics:
                 tx.put(path, encode_settings(wanted))
 
         await transact(self._tree, store)
+
+
+def _with_compaction_enabled(new: dict[str, Topic]) -> dict[str, Topic]:
+    """Let `cleanup.policy=compact` take effect for those of the new topics that have it."""
+    compacted = [topic for topic in new.values() if topic.requests_compaction]
+    return new | {topic.name: replace(topic, compaction_enabled=True) for topic in compacted}
 
 
 def _unassigned(partitions: int) -> tuple[int, ...]:

@@ -49,9 +49,6 @@ class Setting(NamedTuple):
     """None if it is only stored and reported, for the tools that set it."""
     broker_name: str = ""
     """The broker setting under which Kafka reports the default."""
-    level: int = 0
-    """The feature level that introduced it. A broker below it refuses AlterConfigs for a topic whose record has this
-    key, even if it was reset."""
     portable: bool = True
     """False if some versions of Kafka refuse it. It is then reported only where it is set."""
 
@@ -88,12 +85,12 @@ SETTINGS = {
     "message.timestamp.before.max.ms": Setting(
         _integer(0), MAX_LONG, Effect.ADMISSION, "log.message.timestamp.before.max.ms"
     ),
-    STORE_BATCHES: Setting(_BOOLEAN, "", Effect.FORMAT, level=5, portable=False),
+    STORE_BATCHES: Setting(_BOOLEAN, "", Effect.FORMAT, portable=False),
     "compression.gzip.level": Setting(_integer(-1, 9), -1),
     "compression.lz4.level": Setting(_integer(1, 17), 9),
     "compression.type": Setting(_CODEC, "producer", broker_name="compression.type"),
     "compression.zstd.level": Setting(_integer(-131_072, 22), 3),
-    "errors.deadletterqueue.group.enable": Setting(_BOOLEAN, "false", level=2, portable=False),
+    "errors.deadletterqueue.group.enable": Setting(_BOOLEAN, "false", portable=False),
     "flush.messages": Setting(_integer(1), 1, broker_name="log.flush.interval.messages"),
     "flush.ms": Setting(_integer(0), 0),
     "follower.replication.throttled.replicas": Setting(_REPLICAS, ""),
@@ -101,16 +98,16 @@ SETTINGS = {
     "leader.replication.throttled.replicas": Setting(_REPLICAS, ""),
     "local.retention.bytes": Setting(_integer(-2), -2),
     "local.retention.ms": Setting(_integer(-2), -2),
-    "max.decompressed.message.bytes": Setting(_integer(1, MAX_INT - 8), MAX_INT - 8, level=2, portable=False),
+    "max.decompressed.message.bytes": Setting(_integer(1, MAX_INT - 8), MAX_INT - 8, portable=False),
     "message.downconversion.enable": Setting(_BOOLEAN, "false", portable=False),
     "message.format.version": Setting(_VERSION, "3.0-IV1", portable=False),
     "message.timestamp.difference.max.ms": Setting(_integer(0), MAX_LONG, portable=False),
     "min.insync.replicas": Setting(_integer(1, MAX_INT), 1, broker_name="min.insync.replicas"),
     "preallocate": Setting(_BOOLEAN, "false"),
-    "remote.copy.lag.bytes": Setting(_integer(-1), -1, level=2, portable=False),
-    "remote.copy.lag.ms": Setting(_integer(-1), 0, level=2, portable=False),
-    "remote.log.copy.disable": Setting(_BOOLEAN, "false", level=1),
-    "remote.log.delete.on.disable": Setting(_BOOLEAN, "false", level=1),
+    "remote.copy.lag.bytes": Setting(_integer(-1), -1, portable=False),
+    "remote.copy.lag.ms": Setting(_integer(-1), 0, portable=False),
+    "remote.log.copy.disable": Setting(_BOOLEAN, "false"),
+    "remote.log.delete.on.disable": Setting(_BOOLEAN, "false"),
     "remote.storage.enable": Setting(_BOOLEAN, "false"),
     "segment.index.bytes": Setting(_integer(4, MAX_INT), 10 << 20),
     "segment.jitter.ms": Setting(_integer(0), 0),

@@ -8,8 +8,6 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from ..streams.brokers import RELEASES
-from ..streams.features import Feature
 from ..streams.policies.compaction import CompactionPolicy
 from ..streams.policies.quorums import MIN_QUORUMS
 from ..streams.policies.writing import WritePolicy
@@ -23,14 +21,11 @@ from .topic import Configs, Topic, has_retention
 
 MAX_VALUE_LENGTH = 200
 
-LARGEST_RECORD_AT_LEVEL_0 = (1 << 20) - 20
 LARGEST_RECORD = 5_000_000
 """A record's size limit: uncompressed, with key, headers and 12 bytes. It fits the default `nettyMaxFrameSizeBytes`."""
 
 STREAM_ROLL_AGE = 7200.0
 """The default of `WritePolicy`, and up to release 0.4.0 also that of topics."""
-
-LEVELS = {name: setting.level for name, setting in SETTINGS.items() if setting.level}
 
 RETENTION, ROLLING = frozenset(names_for(Effect.RETENTION)), frozenset(names_for(Effect.ROLLING))
 COMPACTING = names_for(Effect.COMPACTION)
@@ -94,22 +89,9 @@ def check_supported(configs: Configs, changed: Container[str]) -> None:
             raise InvalidTopicConfigError(f"{name}={configs[name]} is not supported, so omit it: {reason}")
 
 
-def for_level(configs: Configs, level: int) -> dict[str, str | None]:
-    """Return a topic's configurations with the keys that brokers of a feature level lack set to None, so that they can
-    read them. Raises `InvalidTopicConfigError` if one of these keys has a non-default value."""
-    unknown = sorted(name for name in configs if LEVELS.get(name, 0) > level)
-    for name in unknown:
-        if configs[name] not in (None, str(SETTINGS[name].default)):
-            raise InvalidTopicConfigError(
-                f"{name} cannot be set while a broker of release {RELEASES[level]} runs: upgrade it first"
-            )
-    return {**configs, **dict.fromkeys(unknown)}
-
-
 def merged_configs(old: Configs, changes: Configs) -> dict[str, str | None]:
     """Return a topic's configurations with validated changes applied. A value of None marks one that was reset."""
-    resettable = old.keys() - LEVELS.keys()
-    return {name: value for name, value in {**old, **changes}.items() if value is not None or name in resettable}
+    return {name: value for name, value in {**old, **changes}.items() if value is not None or name in old}
 
 
 def config_warnings(topic: Topic) -> Iterator[str]:
@@ -123,11 +105,9 @@ def config_warnings(topic: Topic) -> Iterator[str]:
             yield f"topic {topic.name} can use {copies:.0f} times its size on disk: raise {LAGS[1]} or lower {GRACE}"
 
 
-def largest_record(frame: int, level: int) -> int:
-    """Return the size limit of a stored record, given the ledger client's `nettyMaxFrameSizeBytes` and the lowest
-    feature level of the running brokers, which must all be able to read it."""
-    largest = LARGEST_RECORD if Feature.LARGE_RECORDS.suits_brokers(level) else LARGEST_RECORD_AT_LEVEL_0
-    return min(largest, frame - frame // 200 - 512)  # LZ4 can enlarge an entry
+def largest_record(frame: int) -> int:
+    """Return the size limit of a stored record, given the ledger client's `nettyMaxFrameSizeBytes`."""
+    return min(LARGEST_RECORD, frame - frame // 200 - 512)  # LZ4 can enlarge an entry
 
 
 def number(configs: Configs, name: str) -> int:

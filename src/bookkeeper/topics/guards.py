@@ -9,7 +9,6 @@ from contextlib import suppress
 from dataclasses import replace
 
 from ..errors import BookKeeperError, ConfigurationError, StreamMetadataError
-from ..streams.features import Feature
 from ..streams.formats.keyed import Codec
 from ..streams.guards import Guards
 from ..streams.names.naming import stream_name
@@ -21,7 +20,6 @@ from .admission import StreamAdmission
 from .catalog import ONLY_PARTITION_0, Topics
 from .errors import TopicError, TopicExistsError
 from .groups import read_groups
-from .members import exclude_old_brokers
 from .topic import OFFSETS_TOPIC, Origin, Topic, described_topic
 
 log = logging.getLogger(__name__)
@@ -126,9 +124,6 @@ class TopicGuards(Guards):
             return own
         applied = await self._catalog.policy(topic, topic.streams.index(stream))
         return replace(own, retention=applied.retention)
-
-    async def prepare_compaction(self) -> None:
-        await exclude_old_brokers(self._namespace, Feature.COMPACTION)
 
     def attach(self, stream: Stream, writer: StreamWriter) -> None:
         with suppress(StreamMetadataError):

@@ -1,7 +1,7 @@
 """Lists that can grow large, of which a change writes only the affected rows' buckets (spec broker §2.7).
 
 etcd keeps every version of a record for some time, so rewriting a whole list costs space quadratic in its length.
-Releases up to 0.4.0 read only whole lists, so a list is split only where `Feature.LISTS_IN_PARTS` is allowed.
+Earlier releases stored a *whole* list in one record. That form is still read, and its next change converts it.
 """
 
 from __future__ import annotations
@@ -18,7 +18,6 @@ from ..errors import StreamMetadataError
 from ..metadata.transactions import TreeTransaction, transact
 from ..metadata.tree import Node, Write
 from ..record_format import RecordFormat, Style
-from ..streams.features import Feature
 from ..streams.operations import Streams
 from .parts import Parts, bucket_of, encode_head, is_head, parts_directory, read_parts, unpack
 from .tables import Rows, decode_table, encode_table
@@ -97,11 +96,6 @@ class SharedList(ABC, Generic[T]):
         return self._rows(self._parse(columns[0]))
 
     # --- reading ---
-
-    @property
-    def in_parts(self) -> bool:
-        """Whether the list was in parts when it was last read."""
-        return self._cached.split
 
     @property
     def cached(self) -> T:
@@ -200,10 +194,12 @@ class SharedList(ABC, Generic[T]):
         await transact(self._tree, drop)
 
     async def encoded(self, old: Contents[T], value: T) -> Contents[T]:
-        """Return the contents that replace `old` to store a value."""
-        if old.split or await self._namespace.context.features.allows(Feature.LISTS_IN_PARTS):
-            return self._in_parts(old, value)
-        return Contents(value, self._encode(value))
+        """Return the contents that replace `old` to store a value.
+
+        Every change of a list passes here, so this raises `ConfigurationError` if the cluster needs its upgrade.
+        """
+        await self._namespace.context.formats.require_current()
+        return self._in_parts(old, value)
 
     def _in_parts(self, old: Contents[T], value: T) -> Contents[T]:
         rows = self._to_stored(value, before := _joined(old.buckets))

@@ -22,7 +22,9 @@ from typing import NamedTuple
 from ..errors import StreamConflictError, StreamMetadataError
 from ..metadata.tree import Node, RecordTree
 from ..record_format import RecordFormat, Style
-from ..streams.features import HEAD
+
+HEAD = b'{"v":3,"parts":'
+"""The first bytes of every head."""
 
 BUCKETS = 64
 READ_ATTEMPTS = 100

@@ -17,7 +17,6 @@ from types import TracebackType
 from typing import NamedTuple, Self
 
 from ..client.arguments import Payload, wrong_type
-from ..client.deprecated import HidesInternals
 from ..errors import BookKeeperError, IncorrectParameterError, StreamNotFoundError
 from ..runtime import TaskScope
 from ..runtime.concurrency import gather_bounded
@@ -155,7 +154,7 @@ class _Partition:
             await asyncio.wait(self._queue)
 
 
-class TopicProducer(HidesInternals, internal="stored refused"):
+class TopicProducer:
     """Writes to a topic without a broker. Returned by `TopicAdmin.open_producer`.
 
         async with namespace.topics.open_producer("orders") as producer:

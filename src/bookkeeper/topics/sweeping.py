@@ -17,10 +17,10 @@ class ListSweeper:
         self._topics = Topics(namespace)
         self._lists = lists_of(namespace)
 
-    async def sweep(self, upgraded: bool) -> None:
-        """Delete the rows of deleted topics, and in an `upgraded` cluster the parts without rows."""
+    async def sweep(self) -> None:
+        """Delete the rows of deleted topics, and the parts without rows."""
         await self._topics._declare_factors({})
         await self._topics.growths.prune(self._topics.stored)
-        for each in self._lists if upgraded else ():
+        for each in self._lists:
             with suppress(RoleRefused):  # the nodes sweep the lists that this client may not read
                 await each.drop_empty_parts()

@@ -215,7 +215,7 @@ class TopicAdmin:
     async def enable_compaction(self, topics: Sequence[Topic]) -> None:
         """Let `cleanup.policy=compact` take effect for topics that got it under release 0.2.0. Idempotent.
 
-        Raises `OldBrokerError`, `TopicNotFoundError` or `InvalidTopicConfigError`, and then changes no topic.
+        Raises `TopicNotFoundError` or `InvalidTopicConfigError`, and then changes no topic.
         """
         await self._catalog.enable_compaction(topics)
 

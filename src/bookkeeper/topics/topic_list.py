@@ -11,7 +11,6 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from ..errors import StreamMetadataError
-from ..metadata.cluster_state.format_level import UPGRADE_COMMAND
 from ..metadata.transactions import TreeTransaction
 from ..record_format import RecordFormat, Style
 from ..streams.operations import Streams
@@ -29,7 +28,7 @@ class _Leaders(NamedTuple):
     leaders: list[tuple[int, ...]]
     """For each topic of a bucket, in the order of their names."""
     epochs: list[tuple[int, ...]] | None = None
-    """Their leader epochs. Releases 0.5.0 and 0.6.0 ignore this field, and drop it whenever they change the bucket."""
+    """Their leader epochs. A bucket that release 0.6.0 or earlier has written has none."""
 
 
 _LEADERS = RecordFormat(_Leaders, "leaders", Style.COMPACT, StreamMetadataError, optional=["epochs"])
@@ -96,8 +95,7 @@ def _check_limits(old: Mapping[str, Topic], contents: Contents[Mapping[str, Topi
     if (total := sum(len(topic.leaders) for topic in new.values())) > MAX_PARTITIONS:
         raise TopicLimitError(f"a namespace holds at most {MAX_PARTITIONS} partitions, not {total}; delete topics")
     if contents.size > MAX_RECORD_BYTES:
-        remedy = "delete topics" if contents.split else f"delete topics, or run `{UPGRADE_COMMAND}`"
-        raise TopicLimitError(f"the list of {len(new)} topics would exceed {MAX_RECORD_BYTES} bytes; {remedy}")
+        raise TopicLimitError(f"the list of {len(new)} topics would exceed {MAX_RECORD_BYTES} bytes; delete topics")
 
 
 def topics_in(namespace: str, path: str, data: bytes) -> dict[str, Topic]:

@@ -30,6 +30,7 @@ from tests.simulator.workloads.broker.client import (
 from tests.simulator.workloads.streams.base import namespace_on
 from tests.support.long_streams import publish_batch
 from tests.support.scale import scaled
+from tests.support.segments import release_offloaded
 from tests.unit.streams.test_unfinished_roll import append, roll_without_completing
 
 from .rig import batch_of, simulated
@@ -316,7 +317,7 @@ async def test_offloaded_segments_are_fetched_from_their_files(k, tmp_path, monk
         pq.write_table(pa.Table.from_pylist(rows, metadata={"bookkeeper.sums": "s", "bookkeeper.codec": "raw"}), path)
         copy = Offloaded(segment, segment.sequence_id, segment.last_entry + 2, 100, len(rows), path, 1, "s")
         await k.ns.context.offloads("t/0").add(copy)
-    assert len(await k.ns._release_offloaded("t/0", segments)) == 2
+    assert len(await release_offloaded(k.ns, "t/0", segments)) == 2
     await k.restart()
     assert await k.records(size=100) == sent
     for offset in (1, 19, segments[1].sequence_id + 7):

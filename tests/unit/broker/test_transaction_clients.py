@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from bookkeeper.broker.cluster.membership import Cluster
+from bookkeeper.broker.cluster.controller import Controller
 from bookkeeper.broker.errors import Code
 from bookkeeper.topics.partition_writer import GroupLogWriter
 from tests.simulator.workloads.broker.client import KafkaRecord
@@ -49,14 +49,14 @@ async def test_listing_transactions_fails_while_a_log_has_no_coordinator(k, monk
     """Flink aborts the transactions in this list, so one that is missing blocks consumers until its timeout."""
     assigning = asyncio.Event()
 
-    async def delayed(cluster, assign=Cluster._assign):
+    async def delayed(cluster, assign=Controller.assign_leaders):
         await assigning.wait()
         await assign(cluster)
 
     await k.create()
     names = [(await with_open_transaction(k, f"flink-{number}")).name for number in range(10, 30)]
     assert 0 < len((await k.call("ListTransactions"))["transaction_states"]) < len(names)
-    monkeypatch.setattr(Cluster, "_assign", delayed)
+    monkeypatch.setattr(Controller, "assign_leaders", delayed)
     await k.restart()
     await k.brokers.stop(max(k.brokers.running))
     assert (await k.call("ListTransactions"))["error_code"] == Code.COORDINATOR_LOAD_IN_PROGRESS

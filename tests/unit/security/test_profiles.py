@@ -31,7 +31,7 @@ def ca():
 
 @pytest.fixture
 def profile(tmp_path, ca):
-    write_secret(path := tmp_path / "app.profile", native_profile("app", URI, ca))
+    write_secret(path := tmp_path / "app.profile", native_profile("app", URI, ca, ca.issue_client("app")))
     return path
 
 
@@ -59,7 +59,7 @@ def test_a_profile_takes_further_settings_and_windows_line_ends(profile, ca, tmp
 
 def test_a_profile_trusts_no_earlier_ca(profile, ca, tmp_path):
     third = (second := ca.successor()).successor()
-    write_secret(profile, native_profile("app", URI, third))
+    write_secret(profile, native_profile("app", URI, third, third.issue_client("app")))
     client = {"profileFile": str(profile)}
     served = [Machine(tmp_path / each.fingerprint, each).serves(client) for each in (ca, second, third)]
     assert served == [False, False, True]

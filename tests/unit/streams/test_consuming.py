@@ -13,6 +13,7 @@ from bookkeeper.errors import IncorrectParameterError
 from bookkeeper.streams.archive import ArchiveError
 from bookkeeper.streams.reading.reader import SequenceId
 from bookkeeper.streams.retention.offloaded import Offloaded
+from tests.support.segments import release_offloaded
 
 
 async def fill(ns, count=12):
@@ -187,7 +188,7 @@ async def offload(ns, folder, count):
         pq.write_table(pa.Table.from_pylist(rows, metadata={"bookkeeper.sums": "sums"}), path)
         copy = Offloaded(segment, segment.sequence_id, segment.last_entry + 2, 100, len(rows), path, 1, "sums")
         await ns.context.offloads("a").add(copy)
-    assert len(await ns._release_offloaded("a", segments)) == count
+    assert len(await release_offloaded(ns, "a", segments)) == count
     return records
 
 

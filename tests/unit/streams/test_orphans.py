@@ -13,6 +13,7 @@ from bookkeeper.streams.names.allocation import LedgerAllocator
 from bookkeeper.streams.segments.intents import Intent, RecordedLedgers
 from bookkeeper.streams.segments.ledgers import Replication, StreamLedgers
 from tests.support.dying_tree import DyingTree, Killed, lives
+from tests.support.segments import segment_store
 
 
 async def sweep(ns):
@@ -50,14 +51,14 @@ async def test_no_ledger_is_left_wherever_a_writer_dies(ns, monkeypatch):
     await ns.create("a")
     for life in lives():
         await ns.recover("a", lock_timeout=0)
-        store = await ns._segment_store("a")
+        store = await segment_store(ns, "a")
         await store.start((await store.load()).max_segment + 1, 0)
         await store._allocator.allocate()
         dying = Namespace(ns.client, DyingTree(ns.context.tree, life), ns.path, None, "x", AsyncExitStack())
         with monkeypatch.context() as patch, suppress(Killed):
             patch.setattr(StreamLedgers, "delete", lambda *args, life=life: life.change(lambda: delete(*args)))
             await dying.recover("a", lock_timeout=0)
-            store = await dying._segment_store("a")
+            store = await segment_store(dying, "a")
             await store.start((await store.load()).max_segment + 1, 0)
             break
         deleted += len((await sweep(ns)).deleted)

@@ -12,6 +12,7 @@ from bookkeeper.streams.names.paths import completed_name
 from bookkeeper.streams.names.segments import SegmentList
 from bookkeeper.streams.stream import Stream
 from tests.support.long_streams import add_segments
+from tests.support.segments import segment_store
 
 
 async def append(ns, payload):
@@ -91,7 +92,7 @@ async def test_the_segment_cache_is_freed_with_its_handle(ns):
 
 async def test_a_segment_store_reads_its_counters_at_the_first_load(ns):
     await ns.create("a")
-    store = await ns._segment_store("a")
+    store = await segment_store(ns, "a")
     await append(ns, b"first")
     assert (await store.load()).max_segment == 1
 

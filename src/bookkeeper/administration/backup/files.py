@@ -61,6 +61,8 @@ class BackupInfo:
     """The namespaces that `Admin.backup` left out because they are bound to another cluster or address."""
     streams: int = 0
     """The number of streams, including the partitions of topics."""
+    format_level: int = 0
+    """The cluster's format level. It is 3 if this release or 0.7.0 had created or upgraded the cluster."""
 
 
 def verify_backup(path: FilePath) -> BackupInfo:
@@ -140,6 +142,8 @@ def verify(file: BinaryIO) -> BackupInfo:
             counts["open_ledgers"] += line.open
         elif isinstance(line, Cookie):
             counts["bookies"] += 1
+        elif isinstance(line, Cluster):
+            counts["format_level"] = line.format_level
         elif isinstance(line, TreeNode) and line.path == line.namespace:
             namespaces.append(line.path)
         elif isinstance(line, TreeNode) and line.path.endswith(f"/{IDENTIFIER}"):

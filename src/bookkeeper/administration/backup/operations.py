@@ -13,15 +13,13 @@ from ...client.arguments import wrong_type
 from ...client.client import BookKeeper, connect
 from ...errors import MetadataError, NotInitialized, StalePlanError, StreamError, UnsafeOperationError
 from ...metadata.cluster_state.backup_file import Header
-from ...metadata.cluster_state.bookie_records import directory_of
-from ...metadata.cluster_state.format_level import read_format_level
+from ...metadata.cluster_state.format_level import LEVEL_WITH_RECEIPTS
 from ...metadata.cluster_state.restores import RestoreRecords
 from ...metadata.stores.identity import RESTORING
 from ...metadata.uri import parse_service_uri
 from ...restoring.expiring import Expiring, find_expiring
 from ...restoring.report import RollForwardReport
 from ...restoring.roll_forward import absent_bookies, read_report, roll_forward
-from ...streams.features import Feature
 from ...streams.operations import Streams
 from ...streams.retention.policies import StreamPolicy
 from ...streams.segments.receipts import certain_ms
@@ -161,9 +159,8 @@ class Backups(Operations):
                 runtime, self._driver, uri, file, backup, progress, roll_forward=roll_forward, access=access
             )
             kept = tuple(await loading)
-        level = await read_format_level(self._driver.tree, directory_of(self._driver, backup.instance_id))
         is_recent = abs(runtime.wall_ms() - backup.time_ms) <= certain_ms()
-        has_receipts = is_recent and Feature.DECISION_RECEIPTS.suits_format(level)
+        has_receipts = is_recent and backup.format_level >= LEVEL_WITH_RECEIPTS
         return RestoreResult(kept, self._driver.restores.id_warning, not (roll_forward and has_receipts))
 
     @operation

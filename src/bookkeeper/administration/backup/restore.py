@@ -181,8 +181,8 @@ async def _apply(driver: MetadataDriver, line: Line, backup: BackupInfo) -> None
                 await (repair.enable() if line.autorecovery else repair.disable())
             if line.recovery_delay is not None:
                 await repair.set_lost_bookie_recovery_delay(line.recovery_delay)
-            if line.format_level:
-                await raise_format_level(driver.tree, directory_of(driver, backup.instance_id), line.format_level)
+            # Whatever the backup's level, its records are readable, and each list is converted by its next change.
+            await raise_format_level(driver.tree, directory_of(driver, backup.instance_id))
             if line.profiles:
                 await StoredProfiles(driver.tree, directory_of(driver, backup.instance_id)).merge(line.profiles)
             records = BookieRecords(driver, directory_of(driver, backup.instance_id))

@@ -15,7 +15,6 @@ from ipaddress import ip_network
 
 from ... import Namespace
 from ...errors import ConfigurationError, StreamMetadataError
-from ...streams.features import Feature
 from ...topics.acls import (
     AUTHORIZER_ADVICE,
     CLUSTER_NAME,
@@ -31,7 +30,6 @@ from ...topics.acls import (
     read_stored,
 )
 from ...topics.hosts import parse_address, parse_range
-from ...topics.members import exclude_old_brokers
 from ..config import BrokerConfiguration
 from ..errors import Code, KafkaError
 
@@ -159,12 +157,11 @@ class Authorizer:
         self._log_period = 0.0
 
     async def start(self) -> None:
-        """Load the ACLs. Raises `ConfigurationError`, `OldBrokerError`, `StreamMetadataError` and `MetadataError`."""
+        """Load the ACLs. Raises `ConfigurationError`, `StreamMetadataError` and `MetadataError`."""
         await self.refresh()
         if self.unenforced.is_set():
             raise ConfigurationError(UNENFORCED)
         if self.enabled:
-            await exclude_old_brokers(self._namespace, Feature.ACLS)
             if not (self.acls or self.super_users or self._allow_unlisted):
                 log.warning("there are no ACLs and no super.users, so all clients are denied: see `bookkeeper acl add`")
         elif self.super_users:

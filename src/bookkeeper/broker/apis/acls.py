@@ -17,8 +17,6 @@ from ...topics.acls import (
     ResourceType,
     check_host,
 )
-from ...topics.errors import OldBrokerError
-from ...topics.hosts import is_range
 from ..access.authorizer import CLUSTER, HOW_TO_ENABLE, Access, Authorizer
 from ..encoding import wire
 from ..errors import Code, KafkaError, kafka_error
@@ -60,12 +58,7 @@ class AclApis:
             self._check(request.access, Operation.ALTER)
             await self._check_other_brokers()
             outcomes = await paced(_validated, request.body["creations"])
-            try:
-                await self._add(request.access, outcomes)
-            except OldBrokerError as error:
-                refusal = KafkaError(Code.UNSUPPORTED_VERSION, str(error))
-                outcomes = [refusal if isinstance(each, Acl) and is_range(each.host) else each for each in outcomes]
-                await self._add(request.access, outcomes)
+            await self._add(request.access, outcomes)
         except BookKeeperError as error:
             return {"results": [_failure(error)] * len(request.body["creations"])}
         return {"results": [_SUCCESS if isinstance(each, Acl) else each.fields() for each in outcomes]}

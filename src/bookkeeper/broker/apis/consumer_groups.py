@@ -5,12 +5,10 @@ from __future__ import annotations
 from contextlib import suppress
 
 from ...errors import BookKeeperError
-from ...streams.features import Feature
 from ...topics.acls import Operation
-from ...topics.errors import OldBrokerError, TopicLimitError
+from ...topics.errors import TopicLimitError
 from ...topics.group_members import Consumer
 from ...topics.topic import is_topic_name
-from ...topics.upgrade import enable
 from ..access.authorizer import GROUP, TOPIC
 from ..encoding import wire
 from ..errors import Code, KafkaError
@@ -23,15 +21,13 @@ from ..network.pacing import paced
 from ..partitions.partition import Shared
 from .groups import MAX_GROUP_ID, MAX_SUBSCRIPTION_BYTES, for_groups
 
-NEEDS_UPGRADE = (
-    "group.protocol=consumer is off until an operator runs `bookkeeper metadata upgrade`: set group.protocol=classic"
-)
 _CONSUMER_MEMBER_TYPE = 1
 
 
 class ConsumerGroupApis:
     def __init__(self, shared: Shared, coordinators: Coordinators) -> None:
-        self._namespace, self._cluster, self._coordinators = shared.namespace, shared.cluster, coordinators
+        self._cluster = shared.cluster
+        self._coordinators = coordinators
 
     async def consumer_group_heartbeat(self, request: Request[wire.ConsumerGroupHeartbeatRequest]) -> Message:
         try:
@@ -47,8 +43,6 @@ class ConsumerGroupApis:
         await paced(lambda name: request.access.check(Operation.DESCRIBE, TOPIC, name), names)
         _validate(request)
         coordinator, joins = await self._coordinators.of(group_id), request.body["member_epoch"] == JOIN
-        if joins and not isinstance(coordinator.group(group_id), ConsumerGroup):
-            await self._enable()
         if unknown := [name for name in names if name not in self._cluster.topics and is_topic_name(name)]:
             with suppress(TopicLimitError):
                 await self._cluster.catalog.adopt(unknown)
@@ -64,13 +58,6 @@ class ConsumerGroupApis:
             raise
         await coordinator.durable()
         return response
-
-    async def _enable(self) -> None:
-        try:
-            if not await enable(self._namespace, Feature.CONSUMER_PROTOCOL):
-                raise KafkaError(Code.UNSUPPORTED_VERSION, NEEDS_UPGRADE)
-        except OldBrokerError as error:
-            raise KafkaError(Code.UNSUPPORTED_VERSION, str(error)) from None
 
     async def consumer_group_describe(self, request: Request[wire.ConsumerGroupDescribeRequest]) -> Message:
         async def describe(group_id: str) -> Message:

@@ -114,7 +114,7 @@ class _Fetch:
 
     async def _examine_changed(self) -> list[_Cursor]:
         cluster = self._cluster
-        self._session.review((self._access.version, self._committed, cluster.epoch, cluster.epochs_rise), self._now())
+        self._session.review((self._access.version, self._committed, cluster.epoch), self._now())
         await paced(self._examine, self._session.take_changed())
         return [*self.cursors.values()]
 

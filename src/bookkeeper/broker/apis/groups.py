@@ -9,7 +9,6 @@ from typing import Any
 
 from ...errors import BookKeeperError
 from ...runtime.shielding import shielded
-from ...streams.features import Feature
 from ...streams.formats.transactions import Participant, TransactionKey
 from ...topics.acls import Operation, ResourceType
 from ...topics.group_members import Partition
@@ -39,8 +38,6 @@ from .topics import reachable_brokers
 MAX_SUBSCRIPTION_BYTES = 1 << 20
 MAX_PROTOCOLS = 100
 MAX_GROUP_ID = 1000
-
-NEEDS_UPGRADE = "transactions are off until an operator runs `bookkeeper metadata upgrade`"
 
 _KEY_TYPES = {0: GROUP, 1: ResourceType.TRANSACTIONAL_ID}
 _FIRST_VERSION_WITH_BATCHED_LEAVE = 3
@@ -112,12 +109,6 @@ class GroupApis:
             return failed | KafkaError(Code.INVALID_REQUEST, message).fields()
         if denial := request.access.denial(Operation.DESCRIBE, kind, key):
             return failed | denial.fields()
-        if kind is not GROUP and not await self._namespace.context.features.allows(Feature.TRANSACTIONS):
-            # Java's client shows the message only with an unexpected code. librdkafka, which sends older versions,
-            # retries every code but that of a failed authorization.
-            batched = request.version >= _FIRST_VERSION_WITH_BATCHED_FIND
-            code = Code.INVALID_REQUEST if batched else Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
-            return failed | KafkaError(code, NEEDS_UPGRADE).fields()
         reachable_brokers(cluster, request.listener)
         if (topic := cluster.topics.get(OFFSETS_TOPIC)) is None or not topic.partitions:
             if topic is None:

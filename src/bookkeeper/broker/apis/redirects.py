@@ -6,7 +6,7 @@ import logging
 from typing import Any
 
 from ...runtime import Runtime
-from ..cluster.membership import Cluster
+from ..cluster.view import Cluster
 from ..errors import Code
 from ..network.messages import Message, Request
 
@@ -25,7 +25,7 @@ class Redirects:
     def add(self, request: Request[Any], response: Message, result: Message, name: str, index: int) -> None:
         """Add the leader to a failed partition's result, and its address to the response, if the client needs them."""
         cluster, topic, code = self._cluster, self._cluster.topics.get(name), result["error_code"]
-        if code not in (Code.NOT_LEADER_OR_FOLLOWER, Code.FENCED_LEADER_EPOCH) or not cluster.epochs_rise:
+        if code not in (Code.NOT_LEADER_OR_FOLLOWER, Code.FENCED_LEADER_EPOCH):
             return
         if topic is None or not 0 <= index < topic.partitions:
             return

@@ -25,7 +25,7 @@ from ...topics.requests import NewTopic
 from ...topics.topic import OFFSETS_TOPIC, Configs, Topic, check_topic_name, is_topic_name
 from ...topics.topic import State as TopicState
 from ..access.authorizer import CLUSTER, TOPIC, Access
-from ..cluster.membership import Cluster
+from ..cluster.view import Cluster
 from ..encoding import wire
 from ..errors import CloseConnection, Code, KafkaError, kafka_error
 from ..network.messages import Message, Request

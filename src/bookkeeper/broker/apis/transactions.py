@@ -7,7 +7,6 @@ from functools import partial
 from typing import Any
 
 from ...errors import BookKeeperError
-from ...streams.features import Feature
 from ...streams.formats.transactions import GROUP as NO_PARTITION
 from ...streams.formats.transactions import Participant, State, Transaction
 from ...topics.acls import Operation, ResourceType
@@ -21,7 +20,7 @@ from ..groups.coordinator import Coordinator, Coordinators
 from ..network.messages import Message, Request
 from ..network.pacing import gather_paced, paced
 from ..partitions.partition import Partitions, Shared
-from .groups import MAX_GROUP_ID, NEEDS_UPGRADE
+from .groups import MAX_GROUP_ID
 
 TRANSACTIONAL_ID = ResourceType.TRANSACTIONAL_ID
 MAX_ID_LENGTH = 1000
@@ -95,8 +94,6 @@ class TransactionApis:
         request.access.check(Operation.WRITE, TRANSACTIONAL_ID, name)
         if not name or (producer.id == -1) != (producer.epoch == -1):
             raise KafkaError(Code.INVALID_REQUEST)
-        if not await self._shared.namespace.context.features.allows(Feature.TRANSACTIONS):
-            raise KafkaError(Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, NEEDS_UPGRADE)
         if not 0 < timeout_ms <= self._shared.config.transaction_max_timeout_ms:
             raise KafkaError(Code.INVALID_TRANSACTION_TIMEOUT)
         return await (await self._coordinator(name)).initialise(producer, timeout_ms, self._shared.producer_ids.next)

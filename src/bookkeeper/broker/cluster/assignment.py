@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import replace
-from itertools import chain, repeat
 
 from ...topics.topic import OFFSETS_TOPIC, Topic
 from ...topics.topic import State as TopicState
@@ -37,14 +36,6 @@ def assign(topics: Mapping[str, Topic], brokers: Collection[int]) -> dict[str, T
             [assignment for assignment in assignments if (assignment.topic.name == OFFSETS_TOPIC) == internal], brokers
         )
     return {assignment.topic.name: assignment.result() for assignment in assignments}
-
-
-def with_epochs(old: Topic, new: Topic, *, current: int, moved: int) -> Topic:
-    """Return `new` with a leader epoch for each partition: `moved` if its leader is not that of `old`, or else its
-    former one. A partition without a former one was announced with the epoch `current`, and keeps that."""
-    former = chain(old.leader_epochs, repeat(current))
-    rows = zip(old.leaders, new.leaders, former, strict=False)
-    return replace(new, leader_epochs=tuple(epoch if before == after else moved for before, after, epoch in rows))
 
 
 def _balance(assignments: list[_Assignment], brokers: Collection[int]) -> None:

@@ -37,10 +37,10 @@ from ...topics.topic import OFFSETS_TOPIC, Topic
 from ...topics.transactions.carried import CarriedAborts
 from ...topics.transactions.coordinator import TransactionCoordinator
 from ...topics.transactions.losses import load_log
-from ..cluster.membership import repeat
 from ..errors import Code, KafkaError
 from ..partitions.outages import Outage
 from ..partitions.partition import UNWRITABLE_SECONDS, Shared
+from ..repeating import repeat
 from .consumer_group import FIRST_EPOCH, ConsumerGroup
 from .group import Group
 

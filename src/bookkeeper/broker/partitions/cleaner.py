@@ -15,7 +15,7 @@ from ...runtime import Runtime, TaskScope
 from ...runtime.steps import one_by_one
 from ...topics.partition_maintenance import PartitionMaintenance
 from ...topics.topic import Topic
-from ..cluster.membership import repeat
+from ..repeating import repeat
 from .partition import Partitions, Shared
 from .schedules import Schedule, Schedules
 

@@ -14,9 +14,9 @@ from ...streams.context import NamespaceContext
 from ...topics.partition_reader import ArchiveCursors as ArchiveCursors
 from ...topics.partition_reader import PartitionReader, StoredEntries
 from ..cluster.epochs import LeaderEpoch
-from ..cluster.membership import repeat
 from ..encoding.batches import control_batch, empty_batch, extend_batch
 from ..memory import Pool
+from ..repeating import repeat
 from .backlog import BatchCollector, ReadOptions
 from .read_ahead import ReadAhead
 

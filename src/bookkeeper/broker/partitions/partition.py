@@ -35,11 +35,13 @@ from ...topics.transactions.aborts import Span, hide_unattended
 from ...topics.transactions.following import NoticeFollower
 from ...topics.transactions.rules import Producer, Refused, admit
 from ...topics.transactions.stable import StableOffset
-from ..cluster.membership import Cluster, ProducerIds, repeat
+from ..cluster.producer_ids import ProducerIds
+from ..cluster.view import Cluster
 from ..config import BrokerConfiguration
 from ..encoding.produced import ProducedBatch
 from ..errors import Code, KafkaError, kafka_error
 from ..memory import Pool, TailCache
+from ..repeating import repeat
 from .appender import Appender, Outcome, load_producers
 from .log import ArchiveCursors, Log
 from .outages import Outage

@@ -19,7 +19,7 @@ from ...runtime.concurrency import gather_bounded
 from ...topics.archive_checks import respond_to_checks
 from ...topics.partition_maintenance import PartitionMaintenance
 from ...topics.topic import Topic
-from ..cluster.membership import repeat
+from ..repeating import repeat
 from .partition import Partitions, Shared
 from .schedules import Schedule, Schedules
 

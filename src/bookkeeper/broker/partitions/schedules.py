@@ -12,7 +12,7 @@ from ...runtime import Runtime, TaskScope
 from ...runtime.steps import one_by_one
 from ...topics.topic import State as TopicState
 from ...topics.topic import Topic
-from ..cluster.membership import Cluster
+from ..cluster.view import Cluster
 
 
 class Schedule:

@@ -33,7 +33,7 @@ from .archives import archive_findings
 from .attempts import TIMEOUT_SECONDS, attempt
 from .certificates import certificate_findings
 from .orphans import orphan_findings
-from .topics import topic_findings, whole_lists
+from .topics import outdated_formats, topic_findings
 
 
 async def stream_findings(client: BookKeeper, max_lag: int, *, open_ledgers: bool) -> list[Finding]:
@@ -67,7 +67,7 @@ async def _namespace_findings(namespace: Namespace, max_lag: int, open_ledgers: 
     found = await attempt(f"the topics in {path}", topic_findings(namespace, max_lag), None)
     found += await attempt(f"the certificates of the brokers in {path}", certificate_findings(namespace))
     found += await attempt(f"the orphaned ledgers of {path}", orphan_findings(namespace))
-    found += await attempt(f"the lists of {path}", whole_lists(namespace))
+    found += await attempt(f"the formats of {path}", outdated_formats(namespace))
     # These grow with the number of streams, so they limit the time for each stream instead.
     if open_ledgers:
         found += await attempt(f"the writers in {path}", report(_hidden_records, _stuck(namespace)), None)

@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 import shlex
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import suppress
 
 from ... import Namespace
-from ...metadata.stores.records.store import RoleRefused
+from ...metadata.cluster_state.format_level import FORMAT_LEVEL, read_format_level
 from ...runtime.concurrency import gather_bounded
 from ...streams.stream import Stream
 from ...topics.acls import AUTHORIZER_ADVICE, Acls, read_stored
@@ -18,9 +17,8 @@ from ...topics.groups import StoredGroup, TopicPartition, read_groups
 from ...topics.guards import is_declared, is_shadow
 from ...topics.members import read_brokers
 from ...topics.offsets import Failures, Lag, Offsets, groups_lag, uncommitted_offsets
-from ...topics.topic import NO_LEADER, OFFSETS_TOPIC, Origin, Topic
+from ...topics.topic import DIRECTORY, NO_LEADER, OFFSETS_TOPIC, Origin, Topic
 from ...topics.topic import State as TopicState
-from ...topics.upgrade import lists_of
 from ..findings import Finding, Severity
 from ..wording import counted, examples
 from .attempts import attempt, unchecked
@@ -75,25 +73,23 @@ async def _group_findings(namespace: Namespace, topics: Mapping[str, Topic], max
     return found
 
 
-async def whole_lists(namespace: Namespace) -> list[Finding]:
-    """Report the lists that each change rewrites whole, because the cluster has not switched to the current formats."""
-    stored = {}
-    for each in lists_of(namespace):
-        with suppress(RoleRefused):  # roles need the switch, which has converted all lists
-            stored[each.path] = (await each.load())[1]
-    if not (sizes := {path: each.size for path, each in stored.items() if each.size and not each.split}):
+async def outdated_formats(namespace: Namespace) -> list[Finding]:
+    """Report a namespace with Kafka's metadata in a cluster that needs `metadata upgrade`."""
+    store = namespace.client.context.driver
+    level = await read_format_level(store.tree, await store.cluster_directory())
+    if level >= FORMAT_LEVEL:
         return []
-    largest = max(sizes, key=sizes.__getitem__)
-    return [
-        Finding(
-            "formats-outdated",
-            Severity.NOTE,
-            f"{namespace.path} has the formats of release 0.4.0, so each change of {largest} rewrites all its "
-            f"{sizes[largest]:,} bytes",
-            "once no broker, application, job or tool of release 0.5.0 or earlier uses the cluster, run "
-            "`bookkeeper metadata upgrade`",
-        )
-    ]
+    if await namespace.context.tree.get(f"{namespace.path}/{DIRECTORY}") is None:
+        return []
+    finding = Finding(
+        "formats-outdated",
+        Severity.WARNING,
+        f"{namespace.path} has the formats of an earlier release, so this release starts no broker there, and changes "
+        "no topic, ACL or user",
+        "once no broker, application, job or tool of release 0.6.0 or earlier uses the cluster, run "
+        "`bookkeeper metadata upgrade`",
+    )
+    return [finding]
 
 
 async def _oldest_transaction(namespace: Namespace) -> list[Finding]:

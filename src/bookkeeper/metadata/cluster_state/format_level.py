@@ -1,32 +1,31 @@
-"""Records that a cluster may use formats that earlier releases cannot read (spec broker §2.7).
+"""The cluster's *format level*, which says that no program of an older release uses it any more (spec broker §2.7).
 
     <cluster directory>/formats    {"v": 1, "level": 3}
 
-Applications and jobs do not register, so only an operator knows that no older one remains. A new cluster has none.
+Applications and jobs do not register, so only an operator knows that, and confirms it with `metadata upgrade`. Level 1
+excludes release 0.4.0, level 2 release 0.5.0, and level 3 release 0.6.0. `streams.format_check` requires level 3.
 """
 
 from __future__ import annotations
 
-import logging
+from contextlib import suppress
 from typing import NamedTuple
 
-from ...errors import MetadataError, UnsafeOperationError
+from ...errors import MetadataError
 from ...record_format import RecordFormat
 from ..api import MetadataDriver
-from ..members import HasNodes
 from ..transactions import TreeTransaction, transact
-from ..tree import RecordTree
+from ..tree import Node, RecordTree
 from .bookie_records import cluster_directory
 
-log = logging.getLogger(__name__)
+FORMAT_LEVEL = 3
+"""The level of this release's formats."""
 
-EXCLUDED_RELEASES = {1: "0.4.0", 2: "0.5.0", 3: "0.6.0"}
-"""The newest release that each level excludes. A cluster without the record has level 0."""
+LEVEL_WITH_RECEIPTS = 2
+"""From this level on, every client stores the receipts from which a restore repeats changes after the backup."""
 
-FORMAT_LEVEL = max(EXCLUDED_RELEASES)
-"""The level of this release's formats. `streams.features` lists what each level allows."""
-
-UPGRADE_COMMAND = "bookkeeper metadata upgrade"
+NO_LEVEL = 0
+"""The level of a cluster without the record, which Java or a release up to 0.4.0 has created."""
 
 
 class _Record(NamedTuple):
@@ -42,44 +41,37 @@ def format_level_path(directory: str) -> str:
 
 async def read_format_level(tree: RecordTree, directory: str) -> int:
     """Return the level of the cluster with this directory. Raises `MetadataError`."""
-    node = await tree.get(path := format_level_path(directory), fresh=True)
-    return 0 if node is None else _FORMAT.decode(node.data, path).level
+    path = format_level_path(directory)
+    return _level_in(await tree.get(path, fresh=True), path)
 
 
-async def raise_format_level(tree: RecordTree, directory: str, level: int = FORMAT_LEVEL) -> bool:
-    """Allow the formats of a level, and return whether that is a change. Raises `MetadataError`."""
+async def raise_format_level(tree: RecordTree, directory: str) -> None:
+    """Give the cluster with this directory `FORMAT_LEVEL`, unless its level is higher. Raises `MetadataError`."""
+    path = format_level_path(directory)
 
-    async def store(tx: TreeTransaction) -> bool:
-        node = await tx.get(path := format_level_path(directory))
-        if is_lower := node is None or _FORMAT.decode(node.data, path).level < level:
-            tx.put(path, _FORMAT.encode(_Record(level)))
-        return is_lower
+    async def store(tx: TreeTransaction) -> None:
+        level = _level_in(await tx.get(path), path)
+        if level < FORMAT_LEVEL:
+            tx.put(path, _FORMAT.encode(_Record(FORMAT_LEVEL)))
 
-    return await transact(tree, store)
+    await transact(tree, store)
 
 
-async def require_nodes(driver: MetadataDriver, level: int = FORMAT_LEVEL) -> None:
-    """Raise `UnsafeOperationError` while a node with a join file runs a release that a level excludes. Otherwise keep
-    nodes of release 0.5.0 out for good. A later one may still start, but its broker cannot."""
-    if isinstance(driver, HasNodes):
-        if older := {name: own for name, own in (await driver.running_nodes()).items() if own < level}:
-            raise UnsafeOperationError(
-                f"release {EXCLUDED_RELEASES[max(*older.values(), 1) + 1]} still runs on {', '.join(sorted(older))}: "
-                "upgrade every node first. Nothing was changed"
-            )
-        await driver.exclude_older_nodes()
+def _level_in(node: Node | None, path: str) -> int:
+    if node is None:
+        return NO_LEVEL
+    return _FORMAT.decode(node.data, path).level
 
 
 async def create_cluster(driver: MetadataDriver) -> bool:
     """Create a cluster with this release's formats. Return False, and change nothing, if the store has a cluster."""
-    if created := await driver.admin.init_new_cluster():
+    created = await driver.admin.init_new_cluster()
+    if created:
         await mark_new_cluster(driver)
     return created
 
 
 async def mark_new_cluster(driver: MetadataDriver) -> None:
-    """Give a new cluster this release's formats. A failure is only logged, because the cluster works without them."""
-    try:
+    """Give a new cluster this release's format level. If that fails, it gets the level when it first needs it."""
+    with suppress(MetadataError):
         await raise_format_level(driver.tree, await cluster_directory(driver))
-    except MetadataError as error:
-        log.warning("the cluster keeps the formats of release 0.4.0 until you run `%s`: %s", UPGRADE_COMMAND, error)

@@ -6,7 +6,6 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from ...metadata.stores.records.store import RoleRefused
-from ...streams.features import Feature
 from ...topics.acls import AclFilter, PatternType, ResourceType
 from ...topics.config_table import MAX_LONG
 from ...topics.configs import COMPACTING, RETENTION, ROLLING
@@ -41,7 +40,7 @@ async def compaction_obstacle(namespace: Namespace, topic: Topic) -> str | None:
             return "its offloaded segments are truncated"
         if not await context.settings(stream).keyed():
             return f"stream {stream} has the codec kv1"
-    return "all brokers are newer than 0.2.0" if await context.features.older_brokers(Feature.COMPACTION) else None
+    return None
 
 
 async def topic_acls(namespace: Namespace, name: str) -> list[tuple[str, ...]]:

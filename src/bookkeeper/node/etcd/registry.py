@@ -50,8 +50,8 @@ class ClusterRecord:
     cluster: str
     generation: int
     """Rises with each recovery from a lost majority."""
-    v: int = 1
-    """Version 2 has the same fields, and excludes the nodes of release 0.5.0."""
+    v: int = UPGRADED_VERSION
+    """Version 1 has the same fields, and also admits the nodes of release 0.5.0."""
 
 
 @dataclass(frozen=True)
@@ -69,7 +69,7 @@ class Presence:
     level: int | None = None
     """The format level of its release. Release 0.5.0 reports none."""
     instance: str | None = None
-    """Identifies its directory on a running kernel. Release 0.5.0 reports none, and calls nobody back."""
+    """Identifies its directory on a running kernel."""
     is_member_down: bool | None = None
     """Whether it has a member that does not serve."""
 

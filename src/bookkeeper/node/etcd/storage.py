@@ -40,8 +40,6 @@ class MachineRecord:
     """The version of etcd that last served from the member's data, or () if none has."""
     surroundings: str | None = None
     """A digest of the machine and network in which the node has last proved its identity."""
-    format_level: int | None = None
-    """The cluster's format level, once that allows machines to move."""
     addresses: dict[str, Address] | None = None
     """The addresses that moved machines have published."""
 
@@ -51,7 +49,7 @@ RECORD = RecordFormat(
     "machine record",
     Style.CHECKSUMMED,
     ConfigurationError,
-    optional=["surroundings", "format_level", "addresses"],
+    optional=["surroundings", "addresses"],
     remedy="upgrade if a newer release wrote it; otherwise delete it, and the machine gets a new etcd member",
 )
 

@@ -31,8 +31,6 @@ class Peers(Enum):
     ABSENT = auto()
     SILENT = auto()
     """etcd responds, but no node can be asked for a call back at present."""
-    OLDER = auto()
-    """All other running nodes are of a release that does not call back."""
     CALLING = auto()
 
 
@@ -95,6 +93,6 @@ def _doubt_if_unreached(seen: Evidence) -> Doubt | None:
     """Accept a machine that may be behind NAT, if nobody can check it and nothing is known to have changed."""
     if seen.peers is Peers.UNKNOWN:
         return Doubt.SEARCHING
-    is_new = seen.history is History.EMPTY and seen.peers is not Peers.OLDER
+    is_new = seen.history is History.EMPTY
     is_unproven = seen.peers is Peers.CALLING or seen.history is History.CHANGED or is_new
     return Doubt.UNREACHED if is_unproven else None

@@ -44,8 +44,7 @@ class TaskAdmission:
         admission = Admission(topic)
         violation, now = None, context.runtime.wall_ms()
         if is_large := batch.largest > LARGEST_PAYLOAD:
-            level = await self._namespace.context.features.broker_level()
-            admission.largest = largest_record(context.config.nettyMaxFrameSizeBytes, level)
+            admission.largest = largest_record(context.config.nettyMaxFrameSizeBytes)
             if batch.largest <= admission.largest and admission.check_size(batch.size):
                 large = (each for each in payloads if len(each) > LARGEST_PAYLOAD)
                 batch = batch._replace(size=max(min(len(each), len(pa.compress(each, "zstd"))) for each in large))

@@ -30,7 +30,6 @@ from ..clock import Reading
 from ..context import NamespaceContext
 from ..dlsn import DLSN
 from ..errors import StreamEmptyError
-from ..features import Feature
 from ..formats.keyed import is_tombstone
 from ..formats.segment import FIRST_WITH_SEQUENCE, NO_LEDGER, Cleaned, SegmentMetadata, Survivors
 from ..formats.transactions import stamp
@@ -260,8 +259,6 @@ class Compactor:
 
     async def _merge(self, runs: Sequence[Run], level: int, rule: MergeRule, grace: float) -> None:
         async def check() -> None:
-            if await self._settings.older_brokers(Feature.MERGING):
-                raise Overtaken("a broker of an earlier release is registered")
             if await self._settings.is_offloaded() or await self._settings.merge_rule(rule.compaction) != rule:
                 raise Overtaken("it was offloaded, or its policy has changed")
             if self._in_force is not None and not await self._in_force():

@@ -50,7 +50,7 @@ from ..stream import Stream
 from .drafts import Drafts, SegmentDraft, already_there, check_drafts, place
 from .marker import Decision, Marker, PublishKey, State, decide, decode_marker, encode_marker
 from .staging import MAX_ATTEMPTS, Run, RunState, begin_run, open_run, part_path, run_path, sink_path, token_path
-from .targets import are_renames_followed, extended
+from .targets import extended
 
 CONFIRMED = "confirmed"
 """Below a marker: the run of the last publish that has a pinned confirmation."""
@@ -300,7 +300,7 @@ class Publisher:
         if order.key is not None and order.version is None:
             await self._tree.make(sink_path(self._namespace, order.key.sink))
             return None
-        marker = await self._marker(order, run, streams, now_ms)
+        marker = self._marker(order, run, streams, now_ms)
         operations += self._closing(order, marker, run)
         if len(operations) <= 3 * SEGMENTS_PER_TRANSACTION and self._tree.limits.fits(operations):
             label = self._label(labels, order.key.sink if order.key else None, marker)
@@ -350,15 +350,13 @@ class Publisher:
             raise IncorrectParameterError(f"the ledgers for {', '.join(before)} are segments already, the others not")
         return (None, before, labels) if before else (operations, placed, labels)
 
-    async def _marker(
+    def _marker(
         self, order: _Attempt, run: Run | None, streams: Mapping[str, tuple[int, int]], now_ms: int
     ) -> Marker | None:
         if (key := order.key) is None:
             return None
         staged = run.name if run is not None else None
         marker = Marker(key.epoch, self.new_run(), staged, key.fingerprint, key.query, streams=streams, time=now_ms)
-        if order.previous is None and not await are_renames_followed(self._context):
-            return marker
         return replace(marker, targets=extended(order.previous, streams))
 
     def new_run(self) -> str:

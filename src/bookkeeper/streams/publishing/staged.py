@@ -15,7 +15,6 @@ from itertools import pairwise
 from types import TracebackType
 from typing import Self
 
-from ...client.deprecated import HidesInternals
 from ...client.writer import LedgerAdvWriter
 from ...errors import BKError, IncorrectParameterError, LedgerExistError, NoSuchRecord
 from ...metadata.tree import RecordTree
@@ -121,7 +120,7 @@ class Staging:
         await beat(self._tree, self.path, now_ms, after * 1000)
 
 
-class StagedSegment(HidesInternals, internal="append_bodies append_large"):
+class StagedSegment:
     """Writes records to a ledger that can later be added to a stream as a segment. Calls must not overlap.
 
     Leaving the `async with` block without calling `finish` deletes the ledger. After a failure, use a new instance.

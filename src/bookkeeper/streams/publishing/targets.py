@@ -17,7 +17,6 @@ from ...errors import StreamMetadataError
 from ...metadata.transactions import TreeTransaction, transact
 from ...metadata.tree import Node, RecordTree
 from ..context import NamespaceContext
-from ..features import Feature
 from .marker import Marker, decode_marker, encode_marker
 from .staging import SINKS, sink_path
 
@@ -27,11 +26,6 @@ MAX_BYTES = 2000
 
 def covers(targets: Iterable[str], name: str) -> bool:
     return any(f"{name}/".startswith(f"{each}/") for each in targets)
-
-
-async def are_renames_followed(context: NamespaceContext) -> bool:
-    """Return whether every client updates targets. Release 0.5.0 does not, so a live sink would look unused."""
-    return await context.features.allows(Feature.SWEEPING)
 
 
 def extended(marker: Marker | None, names: Iterable[str]) -> tuple[str, ...] | None:

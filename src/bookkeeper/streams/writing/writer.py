@@ -15,7 +15,6 @@ from types import TracebackType
 from typing import Any, Self
 
 from ...client.arguments import Payload, check_payloads, chunks
-from ...client.deprecated import HidesInternals
 from ...errors import IncorrectParameterError, NotOwnerError
 from ...runtime.api import Runtime
 from ...runtime.shielding import shielded
@@ -154,7 +153,7 @@ class WriterCore:
         self.sender.set_policy(self.policy)
 
 
-class StreamWriter(HidesInternals, internal="core"):
+class StreamWriter:
     """The exclusive writer of a stream, returned by `Namespace.open_writer`.
 
         async with namespace.open_writer("orders", create=True) as writer:

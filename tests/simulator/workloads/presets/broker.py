@@ -346,7 +346,7 @@ class BrokerWorkload(Preset):
             for bookie in self.cluster.names:
                 self.sim.cut(name, bookie)  # again, because the end of the planned faults heals the network
             await asyncio.sleep(0.2)
-        self.counts["brokers aside"] += sum(each.cluster.aside for each in self.brokers.running.values())
+        self.counts["brokers aside"] += sum(each.cluster.withdrawn for each in self.brokers.running.values())
         for bookie in self.cluster.names:
             self.sim.cut(name, bookie, False)
 

@@ -1,0 +1,166 @@
+"""Registers a broker in the metadata store under a node id, and keeps it registered (spec broker §6.1).
+
+A registration is an ephemeral record, so it ends with the broker's metadata session. Kafka's clients keep one
+connection per node id, so a stored table gives each address the same id again.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from contextlib import suppress
+
+from ... import Namespace
+from ...errors import MetadataError
+from ...metadata.transactions import MAX_ATTEMPTS
+from ...metadata.tree import EphemeralNode
+from ...runtime.tasks import first_completed
+from ...streams.brokers import brokers_directory
+from ...topics.lists import LargeTable
+from ...topics.members import LEVEL, Node, age_rank, exclude_old_brokers
+from ...topics.tables import NODE_IDS, Rows
+from ..errors import StartConflictError
+from .view import Cluster
+
+log = logging.getLogger(__name__)
+
+REMEMBERED_ADDRESSES = 2000
+"""The most addresses of stopped brokers whose node ids are kept."""
+
+
+class Registration:
+    """This broker's registration. It sets `node_id`, `registration` and `lost_at` of the `cluster`.
+
+    - `fixed_id`: the value of `node.id`, if that is set.
+    - `tls_listeners`: the names of the listeners that use TLS.
+    """
+
+    def __init__(
+        self,
+        namespace: Namespace,
+        cluster: Cluster,
+        *,
+        fixed_id: int | None,
+        enforces_acls: bool,
+        tls_listeners: Sequence[str],
+    ) -> None:
+        self.directory = brokers_directory(namespace.path)
+        self._namespace = namespace
+        self._cluster = cluster
+        self._fixed_id = fixed_id
+        self._enforces_acls = enforces_acls
+        self._tls_listeners = list(tls_listeners)
+        self._node_ids = LargeTable(namespace, NODE_IDS)
+
+    async def register(self) -> None:
+        """Join the running brokers. Raises `ConfigurationError`, `OldBrokerError` and `MetadataError`."""
+        cluster = self._cluster
+        await exclude_old_brokers(self._namespace)
+        ledger_id = await self._namespace.context.ledgers.reserve_id()
+        cluster.leader_epoch.issued(ledger_id)
+        await cluster.leader_epoch.synchronise()
+        await cluster.refresh_factors()
+        for _ in range(MAX_ATTEMPTS):
+            await cluster.refresh()
+            node_ids = await self._node_ids.update(self._with_own_id)
+            cluster.node_id = node_ids[cluster.address]
+            cluster.registration = await self._create_record()
+            await cluster.refresh()
+            cluster.notify()
+            if cluster.active:
+                return
+            await self.leave()  # another broker took the same id at the same time
+        raise StartConflictError("could not get a node id: set node.id")
+
+    async def leave(self) -> None:
+        """Stop serving, and delete the registration if there is one."""
+        registration = self._cluster.registration
+        self._cluster.registration = None
+        self._cluster.notify()
+        if registration is not None:
+            with suppress(MetadataError):  # it then ends with the session
+                await registration.release()
+
+    async def renew(self) -> None:
+        """Wait until the registration ends, and register again as soon as the broker may serve."""
+        cluster = self._cluster
+        if cluster.registration is not None:
+            await self._leave_when_ended(cluster.registration)
+        await cluster.until(lambda: not cluster.withdrawn)
+        await self.register()
+        log.info("registered again as broker %d", cluster.node_id)
+
+    async def _leave_when_ended(self, registration: EphemeralNode) -> None:
+        """Leave once the session is lost, the broker withdraws, or another broker takes its node id.
+
+        If that one also has the same address, wait until it has gone. Otherwise the two would take turns forever.
+        """
+        cluster = self._cluster
+        stops_serving = cluster.until(lambda: cluster.withdrawn or not cluster.active)
+        await first_completed([registration.lost.wait(), stops_serving])
+        holder = cluster.brokers.get(cluster.node_id)
+        if not cluster.withdrawn:
+            log.warning("broker %d has lost its registration and serves nothing until it is back", cluster.node_id)
+        cluster.lost_at = self._namespace.context.runtime.now()
+        await self.leave()
+        if holder is None:
+            return
+        is_newer = age_rank(holder.path) > age_rank(registration.path)
+        if is_newer and holder.endpoints == cluster.endpoints:
+            log.error("another broker advertises %s: give each broker its own address", holder.address)
+            await cluster.until(lambda: cluster.brokers.get(cluster.node_id) != holder)
+
+    async def _create_record(self) -> EphemeralNode:
+        node = Node(
+            id=self._cluster.node_id,
+            endpoints=self._cluster.endpoints,
+            level=LEVEL,
+            acls=self._enforces_acls,
+            tls=self._tls_listeners,
+            machine=self._namespace.client.context.config.machineId or None,
+        )
+        tree = self._namespace.context.tree
+        return await tree.create_ephemeral(self.directory, lambda session: f"broker-{session:x}-", node.encode())
+
+    async def _with_own_id(self, stored: Rows) -> Rows:
+        """Return the table of node ids by address, with this broker and the other running ones at its end."""
+        running = {}
+        for node in self._cluster.brokers.values():
+            for endpoint in node.endpoints.values():
+                running[str(endpoint)] = node.id
+        own_id = self._choose_id({**stored, **running})
+        for endpoint in self._cluster.endpoints.values():
+            running[str(endpoint)] = own_id
+        stopped = []
+        for address, node_id in stored.items():
+            is_in_use = address in running or node_id in running.values()
+            if not is_in_use:
+                stopped.append((address, node_id))
+        return dict(stopped[-REMEMBERED_ADDRESSES:]) | running
+
+    def _choose_id(self, ids_by_address: Rows) -> int:
+        """Return the configured node id, or else the one last used at this broker's address, or else a new one."""
+        cluster = self._cluster
+        others = {node.id: node for node in cluster.brokers.values() if node.endpoints != cluster.endpoints}
+        if self._fixed_id in others:
+            raise StartConflictError(
+                f"node.id {self._fixed_id} belongs to the broker at {others[self._fixed_id].address}: choose another "
+                "id, or if that broker has died, wait for its metadata session to end"
+            )
+        if self._fixed_id is not None:
+            return self._fixed_id
+        for endpoint in cluster.endpoints.values():
+            former_id = ids_by_address.get(str(endpoint))
+            if former_id is not None and former_id not in others:
+                return former_id
+        return self._unused_id(taken={*ids_by_address.values(), *others})
+
+    def _unused_id(self, taken: set[int]) -> int:
+        """Return the lowest free node id. Prefer the broker's present one, which a restored table may lack."""
+        present_id = self._cluster.node_id
+        if present_id >= 0 and present_id not in taken:
+            return present_id
+        node_id = 1
+        while node_id in taken:
+            node_id += 1
+        return node_id

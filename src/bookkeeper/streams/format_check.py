@@ -1,0 +1,74 @@
+"""Refuses Kafka's features in a cluster that needs `bookkeeper metadata upgrade` (spec broker §2.7).
+
+Brokers, topics, ACLs, users and profiles use only the current formats. Ledgers and plain streams work at any format
+level, and so do bookies, which the upgrade may need.
+"""
+
+from __future__ import annotations
+
+from ..client.client import BookKeeper
+from ..errors import ConfigurationError
+from ..metadata.cluster_state.format_level import FORMAT_LEVEL, NO_LEVEL, raise_format_level, read_format_level
+from ..metadata.tree import RecordTree
+from .names.discovery import find_namespaces
+from .names.paths import KAFKA
+
+PROFILES = ".profiles"
+
+
+class FormatCheck:
+    """Checks the format level for the namespace at `path` in `tree`, which may be another store than the cluster's."""
+
+    def __init__(self, client: BookKeeper, tree: RecordTree, path: str) -> None:
+        self._client = client
+        self._tree = tree
+        self._path = path
+        self._has_passed = False
+
+    async def require_current(self) -> None:
+        """Raise `ConfigurationError` if the cluster needs the upgrade. Also raises `MetadataError`.
+
+        A cluster without a level and with nothing to convert, such as one that Java has formatted, gets the current
+        level. A level never falls, so only the first successful call reads the store.
+        """
+        if self._has_passed:
+            return
+        store = self._client.context.driver
+        directory = await store.cluster_directory()
+        level = await checked_format_level(store.tree, directory, namespace=(self._tree, self._path))
+        if level == NO_LEVEL:
+            await raise_format_level(store.tree, directory)
+        self._has_passed = True
+
+
+async def checked_format_level(
+    tree: RecordTree, directory: str, *, namespace: tuple[RecordTree, str] | None = None
+) -> int:
+    """Return the level of the cluster with this directory, or raise `ConfigurationError` if it needs the upgrade.
+
+    `namespace` is the store and the path of a namespace that a search of the cluster's store may miss. Only reads.
+    """
+    level = await read_format_level(tree, directory)
+    if level == NO_LEVEL:
+        namespaces = [(tree, path) for path in await find_namespaces(tree)]
+        if namespace is not None:
+            namespaces.append(namespace)
+        if not await _any_has_versioned_records(namespaces):
+            return NO_LEVEL
+        level = await read_format_level(tree, directory)  # another client may have set it before writing those records
+    if level < FORMAT_LEVEL:
+        raise ConfigurationError(
+            "the cluster still has the formats of release 0.6.0 or earlier: run `bookkeeper metadata upgrade` first, "
+            "once no program of those releases uses it. Nodes of release 0.7.0 keep serving during that step"
+        )
+    return level
+
+
+async def _any_has_versioned_records(namespaces: list[tuple[RecordTree, str]]) -> bool:
+    """Return whether a namespace has records whose format depends on the level: Kafka's metadata, or profiles."""
+    for tree, path in namespaces:
+        for directory in (KAFKA, PROFILES):
+            listing = await tree.children(f"{path}/{directory}", fresh=True)
+            if listing is not None and listing.names:
+                return True
+    return False
