@@ -51,27 +51,6 @@ validation: # each of these is an error, for `strict`
   nav: {omitted_files: warn, not_found: warn, absolute_links: warn}
   links: {not_found: warn, anchors: warn, absolute_links: warn, unrecognized_links: warn}
 
-# Released versions name these pages in their messages. Each only points to the pages that replaced it.
-not_in_nav: |
-  /docs/administration.md
-  /docs/backup.md
-  /docs/broker.md
-  /docs/client.md
-  /docs/cluster.md
-  /docs/compatibility.md
-  /docs/configuration.md
-  /docs/etcd.md
-  /docs/failures.md
-  /docs/kubernetes.md
-  /docs/monitoring.md
-  /docs/operations.md
-  /docs/placement.md
-  /docs/security.md
-  /docs/sizing.md
-  /docs/spark.md
-  /docs/storage.md
-  /docs/tables.md
-
 nav:
   - Overview: README.md
   - docs/contents.md
@@ -146,15 +125,12 @@ nav:
       - docs/recover/lost-entries.md
       - docs/recover/damaged-files.md
       - docs/recover/ledger-metadata.md
+      - docs/upgrade/shadowed-topics.md
   - Upgrade:
       - docs/upgrade/upgrading.md
       - docs/upgrade/returning.md
-      - docs/upgrade/operating-system.md
-      - docs/upgrade/shadowed-topics.md
-      - docs/upgrade/from-0.5.md
-      - docs/upgrade/returning-to-0.5.md
-      - docs/upgrade/from-0.4.md
       - docs/upgrade/from-earlier.md
+      - docs/upgrade/operating-system.md
       - CHANGELOG.md
   - Containers:
       - docs/deployments/containers.md
@@ -220,7 +196,6 @@ nav:
       - docs/reference/sizing.md
       - docs/reference/limits.md
       - docs/reference/compatibility.md
-      - docs/reference/older-releases.md
       - docs/interop-results.md
   - Performance:
       - docs/performance.md

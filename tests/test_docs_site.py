@@ -24,7 +24,7 @@ import bookkeeper.sync
 from .support import site
 from .support.pages import page, shows
 from .support.references import MANUAL, ROOT, relative
-from .test_links import MOVED, links
+from .test_links import links
 
 HANDLES = (bookkeeper.BookKeeper, bookkeeper.LedgerWriter, bookkeeper.LedgerAdvWriter, bookkeeper.LedgerReader)
 
@@ -48,12 +48,12 @@ def calls() -> Iterator[tuple[str, Any]]:
 
 def test_the_navigation_names_every_page_once() -> None:
     pages = {str(path.relative_to(ROOT)) for path in (ROOT / "docs").rglob("*.md")}
-    assert sorted([*navigation(), *MOVED]) == sorted([*pages, *site.TOP_PAGES, *site.API, site.ERRORS])
+    assert sorted(navigation()) == sorted([*pages, *site.TOP_PAGES, *site.API, site.ERRORS])
 
 
 def test_the_contents_name_every_page_of_the_manual() -> None:
     listed = {f"docs/{target}" for target in links(page("contents.md"))}
-    assert {relative(path) for path in MANUAL} - listed == {"docs/contents.md", *MOVED}
+    assert {relative(path) for path in MANUAL} - listed == {"docs/contents.md"}
 
 
 @pytest.mark.parametrize(

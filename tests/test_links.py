@@ -22,27 +22,6 @@ GUIDES = (
 )
 """Pages that name source files, relative to the repository or to the package."""
 
-MOVED = {
-    "docs/administration.md": [],
-    "docs/backup.md": [],
-    "docs/broker.md": ["After a lost segment"],
-    "docs/client.md": [],
-    "docs/cluster.md": [],
-    "docs/compatibility.md": [],
-    "docs/configuration.md": [],
-    "docs/etcd.md": ["Move a member", "Space", "With Java"],
-    "docs/failures.md": ["Failing disks", "Full disks", "Replace a disk"],
-    "docs/kubernetes.md": ["Enlarge the volumes"],
-    "docs/monitoring.md": [],
-    "docs/operations.md": ["Replace a disk"],
-    "docs/placement.md": [],
-    "docs/security.md": ["Replace the CA"],
-    "docs/sizing.md": [],
-    "docs/spark.md": [],
-    "docs/storage.md": [],
-    "docs/tables.md": [],
-}
-"""Former pages, and their sections, that releases up to 0.5.0 name in messages, docstrings and deployment files."""
 
 FENCED = re.compile(r"^ *```.*?^ *```", re.M | re.S)
 QUOTED = re.compile(r"`([^`]+)`")
@@ -104,19 +83,11 @@ def test_every_target_of_make_that_a_page_names_is_there(page: Path) -> None:
     assert named <= known
 
 
-@pytest.mark.parametrize("name", MOVED)
-def test_a_page_that_a_release_names_points_to_its_successors(name: str) -> None:
-    text = (ROOT / name).read_text()
-    assert links(text)
-    assert [section for section in MOVED[name] if f"[{section}](" not in text] == []
-
-
 def test_the_source_and_deployment_files_name_current_pages_and_sections() -> None:
     deployed = [path for path in (ROOT / "deploy").rglob("*") if path.is_file() and path.suffix != ".pyc"]
     for path in (*PACKAGE.rglob("*.py"), *ROOT.glob("examples/*.py"), *deployed):
         text = re.sub(r"""["']\n +f?["']""", "", path.read_text())  # joins the parts of a long string
         for section, name in re.findall(r"""(?:["']([A-Z][\w ]+)["'] in )?(docs/[\w/.-]+\.md)""", text):
-            assert name not in MOVED, path
             assert (ROOT / name).exists(), path
             assert not section or f"# {section}\n" in (ROOT / name).read_text(), (path, section)
 

@@ -251,9 +251,9 @@ def test_the_services_of_0_7_0_are_upgraded_under_load():
         host.wait("curl --fail 127.0.0.1:9404/ready")
         load = Load(site.outside, f"{ADDRESS}:9092")
 
-        host.run(block("upgrade/from-0.4.md", "python3 -m venv"), seconds=1200)
+        host.run(block("upgrade/upgrading.md", "python3 -m venv"), seconds=1200)
         host.environ |= {"BOOKIE_CONF": "/etc/bookkeeper/bk_server.conf"}
-        host.run(block("upgrade/from-0.4.md", "bookkeeper*.service"))
+        host.run(block("upgrade/upgrading.md", "bookkeeper*.service"))
         host.run(f"{UPGRADED} metadata backup /root/before")
         for check in ("", "--properties /etc/bookkeeper/broker.properties"):
             code, output = host.attempt(f"{UPGRADED} config check {check}")
@@ -273,7 +273,7 @@ def test_the_services_of_0_7_0_are_upgraded_under_load():
         load.await_progress()
 
         host.run("echo '# a local change' >>/etc/systemd/system/bookkeeper.service")
-        host.run(2 * block("upgrade/from-0.4.md", "install -m 644"))
+        host.run(2 * block("upgrade/from-earlier.md", "install -m 644"))
         assert "a local change" in host.run("cat /etc/systemd/system/bookkeeper.service.~1~")
         for unit in SERVICES:
             assert (site.show(unit, "Type"), site.show(unit, "NRestarts")) == ("notify", "0")
