@@ -4,8 +4,6 @@ import asyncio
 import re
 
 from bookkeeper.broker.errors import Code
-from bookkeeper.metadata.cluster_state.format_level import mark_new_cluster
-from bookkeeper.topics.upgrade import upgrade_namespace
 from tests.simulator.workloads.broker.client import KafkaRecord, encode_batch, produce_request
 from tests.simulator.workloads.broker.transactional import TransactionalProducer
 
@@ -55,13 +53,7 @@ def api(name, body=None, case="", *, refusal=None, version=None, **options):
     return Row(f"Kafka.{name}", run, case, **{"prepare": opened, "streams": STREAMS} | options)
 
 
-async def upgraded(cluster, stream):
-    await mark_new_cluster(cluster.ns.client.context.driver.unwrapped)
-    await opened(cluster, stream)
-
-
 async def transacting(cluster, stream):
-    await upgrade_namespace(cluster.ns)
     await opened(cluster, stream)
     producer = TransactionalProducer(cluster.kafka, "p")
     assert not await producer.initialise()
@@ -204,7 +196,7 @@ BROKER_ROWS = [
     general("DescribeCluster"),
     general("SaslHandshake", {"mechanism": "PLAIN"}, refusal=Code.ILLEGAL_SASL_STATE),
     general("SaslAuthenticate", refusal=Code.ILLEGAL_SASL_STATE),
-    general("ConsumerGroupHeartbeat", CONSUMER, prepare=upgraded),
+    general("ConsumerGroupHeartbeat", CONSUMER, prepare=opened),
     general("ConsumerGroupDescribe", {"group_ids": ["old"]}, refusal=Code.GROUP_ID_NOT_FOUND),
     general("CreateAcls", {"creations": [ACL]}),
     general("DescribeAcls", ANY_ACL),

@@ -12,7 +12,7 @@ from bookkeeper.client.reads.replicas import Replicas
 from bookkeeper.errors import BookKeeperError, LockError, UnsafeOperationError
 from bookkeeper.metadata.api import ANY
 from bookkeeper.metadata.cluster_state.backup_status import request_path
-from bookkeeper.metadata.cluster_state.format_level import FORMAT_LEVEL, raise_format_level
+from bookkeeper.metadata.cluster_state.format_level import raise_format_level
 from bookkeeper.streams.formats.label import Label
 from bookkeeper.streams.names.logs import Logs
 from bookkeeper.streams.retention.policies import encode_policy
@@ -21,6 +21,7 @@ from bookkeeper.streams.settings import StreamSettings
 from bookkeeper.topics.acls import Acl, Acls, Operation, Permission, ResourceType
 from bookkeeper.topics.catalog import Topics
 from bookkeeper.topics.credentials import Credentials
+from tests.support.formats import set_format_level
 
 from .test_roll_forward import GC_SECONDS, Died, simulated
 
@@ -42,7 +43,7 @@ def ledgers(site, *, receipts=False):
 
 async def upgrade(site):
     driver = site.bk.context.driver
-    await raise_format_level(driver.tree, await driver.cluster_directory(), FORMAT_LEVEL)
+    await raise_format_level(driver.tree, await driver.cluster_directory())
 
 
 @contextmanager
@@ -315,13 +316,13 @@ async def test_whoever_finishes_a_topics_deletion_stores_its_receipt(site, monke
 @pytest.mark.parametrize("is_upgraded", [False, True])
 @simulated
 async def test_revocations_are_repeated_and_uncertain_grants_are_not(site, monkeypatch, is_upgraded):
-    if is_upgraded:
-        await upgrade(site)
     acls, labels, encode = Acls(site.ns), [], Label.encode
     monkeypatch.setattr(Label, "encode", lambda label: labels.append(repr(label)) or encode(label))
     await acls.add(map(acl, ("stays", "left", "back", "unsure")))
     for name in ("stays", "left", "rotated"):
         await site.ns.users.set_password(name, b"first")
+    if not is_upgraded:
+        await set_format_level(site.bk, 1)
     await site.back_up()
     await acls.discard([acl("left"), acl("back")])
     await acls.add([acl("back"), acl("new")])

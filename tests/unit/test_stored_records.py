@@ -42,7 +42,7 @@ from bookkeeper.restoring import access_copy
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.streams import producer_state
 from bookkeeper.streams.dlsn import DLSN
-from bookkeeper.streams.features import Features
+from bookkeeper.streams.format_check import FormatCheck
 from bookkeeper.streams.formats import label
 from bookkeeper.streams.formats.segment import SegmentMetadata, encode_segment
 from bookkeeper.streams.names.namespaces import NamespaceSettings, settings_path
@@ -75,7 +75,7 @@ def namespace(driver):
     client = SimpleNamespace(context=SimpleNamespace(driver=store))
     decisions = SimpleNamespace(enabled=False, request_backup=lambda: asyncio.sleep(0))
     context = SimpleNamespace(tree=driver.tree, runtime=runtime, client=client, decisions=decisions)
-    context.features = Features(client, driver.tree, "/ns")
+    context.formats = FormatCheck(client, driver.tree, "/ns")
     return SimpleNamespace(path="/ns", context=context)
 
 
@@ -410,25 +410,32 @@ async def test_lists_in_parts(driver, namespace):
         assert zlib.decompress(await stored(driver, f"/ns/.kafka/parts/{name}")) == data
 
 
-async def test_acls(driver, namespace):
-    plain = acls.Acl("User:a", acls.Operation.READ, acls.ResourceType.TOPIC, "t")
-    ranged, store = plain._replace(host="10.0.0.0/8"), acls.Acls(namespace)
-    await store.add([plain])
-    assert await stored(driver, store.path) == b'{"v":1,"acls":{"User:a":[[3,2,"t",3,3,"*"]]}}'
-    assert await acls.Acls(namespace).read() == {plain}
-    await store.add([ranged])
-    assert await stored(driver, store.path) == (
-        b'{"v":2,"acls":{"User:a":[[3,2,"t",3,3,"*"]]},"ranges":{"User:a":[[3,2,"t",3,3,"10.0.0.0/8"]]}}'
-    )
-    assert await acls.read_stored(acls.Acls(namespace)) == ({plain, ranged}, {ranged})
+async def check_both_forms(driver, shared, value, data):
+    """A list with one bucket stores the same bytes there as releases up to 0.4.0 did in its only record."""
+    await shared.update(lambda _: asyncio.sleep(0, value))
+    [part] = (await shared.load())[1].parts.values()
+    assert zlib.decompress(part) == data
+    await driver.tree.write(shared.path, data)
+    assert await shared.read() == value
+
+
+@pytest.mark.parametrize(
+    ("host", "data"),
+    [
+        ("*", b'{"v":1,"acls":{"User:a":[[3,2,"t",3,3,"*"]]}}'),
+        ("10.0.0.0/8", b'{"v":2,"acls":{},"ranges":{"User:a":[[3,2,"t",3,3,"10.0.0.0/8"]]}}'),
+    ],
+)
+async def test_acls(driver, namespace, host, data):
+    rules = frozenset([acls.Acl("User:a", acls.Operation.READ, acls.ResourceType.TOPIC, "t", host=host)])
+    confirmed = frozenset() if host == "*" else rules
+    await check_both_forms(driver, acls.AclList(namespace), acls.StoredAcls(rules, confirmed), data)
 
 
 async def test_credentials(driver, namespace):
     users = {("a", "SCRAM-SHA-256"): credentials.Credential(4096, b"s", b"k", b"l")}
-    store = credentials.Credentials(namespace)
-    await store.update(lambda _: asyncio.sleep(0, users))
-    assert await stored(driver, store.path) == b'{"v":1,"rows":[["a","SCRAM-SHA-256",4096,"cw==","aw==","bA=="]]}'
-    assert await credentials.Credentials(namespace).read() == users
+    data = b'{"v":1,"rows":[["a","SCRAM-SHA-256",4096,"cw==","aw==","bA=="]]}'
+    await check_both_forms(driver, credentials.Credentials(namespace), users, data)
 
 
 def test_the_copy_of_the_producer_state():

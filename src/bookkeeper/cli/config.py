@@ -49,8 +49,9 @@ def check(
     """Show effective settings and their sources, changed defaults, and whether going back to Java is safe.
 
     Exits with 1 if the server would not start, and names each setting to add. With a node's conf/node.conf, it also
-    checks the node's broker. It does not contact the cluster, and changes nothing, except that a successful --java
-    removes the marker that keeps Java from starting with the wrong storage engine.
+    checks the node's broker. For a node or a broker, it asks the metadata store whether the cluster needs
+    `metadata upgrade`. It changes nothing, except that a successful --java removes the marker that keeps Java from
+    starting with the wrong storage engine.
     """
     loading = Report()
     with loading.step():
@@ -70,6 +71,8 @@ def check(
             _check_broker(runtime, sources, properties, report)
         elif sources.path is not None and _is_node_conf(sources):
             _check_node(runtime, sources, NodeDirectory(runtime.files, sources.path.absolute().parent.parent), report)
+        if properties is not None or _is_node_conf(sources):
+            await _check_formats(runtime, sources, report)
         if java and report.is_valid and report.is_safe_for_java:
             admit_java(runtime, sources)
         return report
@@ -109,6 +112,19 @@ def _check_broker(runtime: Runtime, sources: Sources, path: Path, report: Report
         config = configure(read_properties(path, runtime.environ()), settings)
         report.changed_defaults += changed_defaults(config, settings)
         check_ports(runtime, config, settings)
+
+
+async def _check_formats(runtime: Runtime, sources: Sources, report: Report) -> None:
+    """Report an error if the cluster needs `metadata upgrade`, and a warning if that is unknown."""
+    from ..node.checks import check_formats
+
+    with report.step():
+        was_checked = await check_formats(runtime, sources.resolve())
+        if not was_checked:
+            report.warnings.append(
+                "no cluster responds at metadataServiceUri, so it is unknown whether it needs `bookkeeper metadata "
+                "upgrade`: check again while the cluster runs"
+            )
 
 
 def _print(report: Report, server: str) -> None:

@@ -5,20 +5,25 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
-from contextlib import closing
+from contextlib import AsyncExitStack, closing
 
 from ..administration.admin import connect_admin
 from ..administration.bookies import BookieState
 from ..bookie.file_names import INSTANCE_PREFIX
 from ..bookie.host.directories import Directories
 from ..bookie.host.identity import identify
+from ..config import ServerConfiguration
 from ..errors import AlreadyExistsError, BookKeeperError, ConfigurationError, text_of
+from ..metadata import open_driver
+from ..metadata.cluster_state.bookie_records import directory_of
 from ..metadata.stores.identity import RESTORING
 from ..metadata.stores.records.store import CredentialsRefused
+from ..metadata.uri import configured_service_uri
 from ..runtime import Runtime
 from ..runtime.waiting.backoff import Backoff, Pauses
 from ..settings.compatibility import has_cookie
 from ..settings.startup import checked_for_bookie
+from ..streams.format_check import UpgradeNeededError, checked_format_level
 from ..web.security import secured_server
 from .identity.calls import Callee
 from .identity.verdict import Reach
@@ -29,6 +34,8 @@ log = logging.getLogger(__name__)
 STORE_PAUSES = Backoff(first=1.0, longest=10.0)
 NEW_STORE_SECONDS = 10.0
 """How long a start waits for a store that the node has never used. It may be starting at the same time."""
+
+FORMAT_CHECK_SECONDS = 5.0
 
 
 class StartError(BookKeeperError):
@@ -83,6 +90,30 @@ async def check_is_no_copy(runtime: Runtime, plan: Plan, address: str) -> None:
                 f"{address}:{callee.port} leads to another machine: correct DNS or --address. If this machine is a "
                 f"copy of that one, empty {plan.directory.path}"
             )
+
+
+async def check_formats(runtime: Runtime, config: ServerConfiguration) -> bool:
+    """Raise `UpgradeNeededError` if the cluster needs `metadata upgrade`. Only reads.
+
+    Return False if the store does not respond or has no complete cluster. A node must start then, because it may run
+    the store that the upgrade needs. Its broker checks again.
+    """
+    try:
+        async with AsyncExitStack() as opened, asyncio.timeout(FORMAT_CHECK_SECONDS):
+            driver = open_driver(configured_service_uri(config), runtime, config)
+            opened.push_async_callback(driver.close)
+            await driver.open()
+            if not await driver.admin.exists():
+                return False
+            instance_id = await driver.admin.instance_id()
+            if instance_id is not None and instance_id.startswith(RESTORING):
+                return False
+            await checked_format_level(driver.tree, directory_of(driver, instance_id))
+    except UpgradeNeededError:
+        raise
+    except (BookKeeperError, OSError):  # including the timeout; a node reports the cause while it waits for the store
+        return False
+    return True
 
 
 def check_disks(runtime: Runtime, plan: Plan) -> None:

@@ -98,7 +98,7 @@ class JoinedNode:
         return await run_node(self._runtime, plan, partial(_JoinedSupervisor, self, stopping))
 
     async def _prove(self, plan: Plan, stopping: asyncio.Event) -> str | None:
-        """Run `Proof.establish`, and meanwhile serve the status address."""
+        """Run `Proof.establish` and check the cluster's formats. Meanwhile serve the status address."""
         runtime, options = self._runtime, plan.options
         waiting = Member("node", Child("node", (), {}), obstacle="has yet to prove its identity; see the log")
         with self.certificates.provisional(self.member.keep_reserve) as certificates:
@@ -108,7 +108,10 @@ class JoinedNode:
                 await server.start(options.status_host, options.status_port, "pass another --status-address")
                 async with aclosing(Registry(runtime, self.join, config)) as registry:
                     proof = Proof(runtime, plan, self.join, self.member.storage.record, registry)
-                    return await proof.establish(stopping)
+                    surroundings = await proof.establish(stopping)
+                if proof.has_found_cluster:
+                    await checks.check_formats(runtime, config)
+                return surroundings
             finally:
                 await server.close()
 

@@ -50,6 +50,11 @@ class Proof:
         self._absent_since = self._refuted_since = math.inf
         self._is_suspect = self._is_store_full = False
 
+    @property
+    def has_found_cluster(self) -> bool:
+        """Whether the other machines served etcd at the last attempt."""
+        return self._absent_since == math.inf
+
     async def establish(self, stopping: asyncio.Event) -> str | None:
         """Wait without limit for the proof, and return the surroundings, or None if the node is stopped first.
 

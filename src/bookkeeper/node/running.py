@@ -49,6 +49,8 @@ async def run_node(
         await checks.check_is_no_copy(runtime, plan, address)
     checks.check_disks(runtime, plan)
     await checks.check_servers(runtime, plan)
+    if not plan.options.is_joined:  # a node with a join file has checked before it wrote its certificates
+        await checks.check_formats(runtime, plan.config)
     members, options = Members(plan, address, runtime.environ()).all(), plan.options
     supervisor = (supervise or NodeSupervisor)(runtime, plan, address, members)
     server = supervisor.status.server(options.status_host)

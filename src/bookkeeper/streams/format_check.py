@@ -16,6 +16,10 @@ from .names.paths import KAFKA
 PROFILES = ".profiles"
 
 
+class UpgradeNeededError(ConfigurationError):
+    """The cluster's format level is below this release's."""
+
+
 class FormatCheck:
     """Checks the format level for the namespace at `path` in `tree`, which may be another store than the cluster's."""
 
@@ -26,7 +30,7 @@ class FormatCheck:
         self._has_passed = False
 
     async def require_current(self) -> None:
-        """Raise `ConfigurationError` if the cluster needs the upgrade. Also raises `MetadataError`.
+        """Raise `UpgradeNeededError` if the cluster needs the upgrade. Also raises `MetadataError`.
 
         A cluster without a level and with nothing to convert, such as one that Java has formatted, gets the current
         level. A level never falls, so only the first successful call reads the store.
@@ -44,7 +48,7 @@ class FormatCheck:
 async def checked_format_level(
     tree: RecordTree, directory: str, *, namespace: tuple[RecordTree, str] | None = None
 ) -> int:
-    """Return the level of the cluster with this directory, or raise `ConfigurationError` if it needs the upgrade.
+    """Return the level of the cluster with this directory, or raise `UpgradeNeededError` if it needs the upgrade.
 
     `namespace` is the store and the path of a namespace that a search of the cluster's store may miss. Only reads.
     """
@@ -57,7 +61,7 @@ async def checked_format_level(
             return NO_LEVEL
         level = await read_format_level(tree, directory)  # another client may have set it before writing those records
     if level < FORMAT_LEVEL:
-        raise ConfigurationError(
+        raise UpgradeNeededError(
             "the cluster still has the formats of release 0.6.0 or earlier: run `bookkeeper metadata upgrade` first, "
             "once no program of those releases uses it. Nodes of release 0.7.0 keep serving during that step"
         )

@@ -55,6 +55,7 @@ class AccessList(SharedList[T]):
 
     async def update(self, change: Callable[[T], Awaitable[T]]) -> T:
         """Like `SharedList.update`. Raises `UnsavedRevocation` after a revocation that a restore could undo."""
+        await self._namespace.context.formats.require_current()  # before a receipt announces the change
         decisions = self._namespace.context.decisions
         if not decisions.enabled:
             return await super().update(change)

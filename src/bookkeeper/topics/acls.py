@@ -310,6 +310,9 @@ class AclList(AccessList[StoredAcls]):
             confirmed = _from_rows(stored.ranges or {})
             return StoredAcls(_from_rows(stored.acls) | confirmed, confirmed)
 
+    def _encode_bucket(self, rows: Keyed) -> Sequence[bytes]:
+        return [self._encode(self._value(rows))]
+
     def _encode(self, value: StoredAcls) -> bytes:
         ranges = _to_rows(value.confirmed) or None
         return _FORMAT.encode(_Stored(2 if ranges else 1, _to_rows(value.acls - value.confirmed), ranges))

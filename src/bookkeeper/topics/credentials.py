@@ -9,7 +9,7 @@ import asyncio
 import hashlib
 import hmac
 from base64 import b64decode, b64encode
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from ..errors import InvalidArgumentError, StreamMetadataError
@@ -127,6 +127,9 @@ class Credentials(AccessList[ByUser]):
                 credentials[name, mechanism] = credential = Credential(iterations, *map(b64decode, keys))
                 check_credential(credential)
         return credentials
+
+    def _encode_bucket(self, rows: Keyed) -> Sequence[bytes]:
+        return [self._encode(self._value(rows))]
 
     def _encode(self, value: ByUser) -> bytes:
         rows = [

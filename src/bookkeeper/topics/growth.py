@@ -41,9 +41,6 @@ class Growths(OrderedList[_Record]):
     def _parse(self, data: bytes) -> _Record:
         return _FORMAT.decode(data, self.path)
 
-    def _encode(self, value: _Record) -> bytes:
-        return _FORMAT.encode(value)
-
     def _rows(self, value: _Record) -> Keyed:
         rows, counts = {}, Counter[str]()
         for topic_id, ends in value.growths:
@@ -64,7 +61,7 @@ class Growths(OrderedList[_Record]):
 
         async def extended(old: _Record) -> _Record:
             new = _Record([*old.growths, (topic.id, ends)])
-            while len(self._encode(new)) > MAX_BYTES:
+            while len(_FORMAT.encode(new)) > MAX_BYTES:
                 del new.growths[: 1 + len(new.growths) // 10]
             return new
 

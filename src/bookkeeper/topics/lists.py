@@ -20,7 +20,7 @@ from ..metadata.tree import Node, Write
 from ..record_format import RecordFormat, Style
 from ..streams.operations import Streams
 from .parts import Parts, bucket_of, encode_head, is_head, parts_directory, read_parts, unpack
-from .tables import Rows, decode_table, encode_table
+from .tables import Rows, decode_table
 from .topic import DIRECTORY
 
 T = TypeVar("T")
@@ -72,7 +72,7 @@ class SharedList(ABC, Generic[T]):
     def _parse(self, data: bytes) -> T: ...
 
     @abstractmethod
-    def _encode(self, value: T) -> bytes: ...
+    def _encode_bucket(self, rows: Keyed) -> Sequence[bytes]: ...
 
     @abstractmethod
     def _rows(self, value: T) -> Keyed: ...
@@ -88,9 +88,6 @@ class SharedList(ABC, Generic[T]):
 
     def _from_stored(self, rows: Keyed) -> T:
         return self._value(rows)
-
-    def _encode_bucket(self, rows: Keyed) -> Sequence[bytes]:
-        return [self._encode(self._value(rows))]
 
     def _parse_bucket(self, columns: Sequence[bytes]) -> Keyed:
         return self._rows(self._parse(columns[0]))
@@ -270,9 +267,6 @@ class LargeTable(OrderedList[Rows]):
 
     def _parse(self, data: bytes) -> Rows:
         return decode_table(data, self.path)
-
-    def _encode(self, value: Rows) -> bytes:
-        return encode_table(value)
 
     def _rows(self, value: Rows) -> Keyed:
         return value

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ..streams.brokers import EXCLUSION, brokers_directory, registered_brokers
+from ..streams.brokers import EXCLUSION, registered_brokers
 from ..streams.brokers import LEVEL as LEVEL
 from ..streams.brokers import Endpoint as Endpoint
 from ..streams.brokers import Node as Node
 from ..streams.brokers import age_rank as age_rank
+from ..streams.brokers import brokers_directory as brokers_directory
 from ..streams.operations import Streams
 from .errors import OldBrokerError
 

@@ -58,9 +58,6 @@ class TopicList(SharedList[Mapping[str, Topic]]):
     def _parse(self, data: bytes) -> Mapping[str, Topic]:
         return decode_topics(data, self.path)
 
-    def _encode(self, value: Mapping[str, Topic]) -> bytes:
-        return encode_topics(value)
-
     def _rows(self, value: Mapping[str, Topic]) -> Keyed:
         return value
 

@@ -17,7 +17,7 @@ from bookkeeper.streams.segments import abandoned
 from bookkeeper.streams.writing.segment_writer import SegmentWriter
 from bookkeeper.topics.catalog import Topics
 from tests.support.archives import expire_like_0_7, files_in, offload
-from tests.support.formats import forget_format_level
+from tests.support.formats import set_format_level
 from tests.support.waiting import until
 from tests.unit.streams.test_orphans import leave_ledger
 
@@ -130,8 +130,8 @@ async def test_retention_stops_waiting_for_an_offload(op, ns):
 
 @follows("formats-outdated")
 async def test_a_cluster_of_an_earlier_release_gets_the_current_formats(op, ns):
-    await forget_format_level(ns.client)
     topic = await Topics(ns).create("t")
+    await set_format_level(ns.client, 2)
     await (await op.advice("formats-outdated")).run("metadata upgrade")
     await op.gone("formats-outdated")
     assert await Topics(ns).list() == [topic]

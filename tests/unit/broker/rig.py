@@ -84,10 +84,9 @@ class Rig:
     async def configure(self, name="t", **configs):
         await self.topics.configure(name, lambda _: {k.replace("_", "."): v and str(v) for k, v in configs.items()})
 
-    async def register_old_broker(self, release="0.2.0"):
-        """Add node 9 as that release registers it, and return its membership."""
-        more = {"0.2.0": b"", "0.3.0": b', "level": 1, "acls": true', "0.6.0": b', "level": 4'}[release]
-        data = b'{"v": 1, "id": 9, "endpoints": {"PLAINTEXT": ["k9", 9092]}%s}' % more
+    async def register_silent_broker(self, level=5):
+        """Register node 9, which never responds, and return its membership. Release 0.6.0 has level 4."""
+        data = b'{"v": 1, "id": 9, "endpoints": {"PLAINTEXT": ["k9", 9092]}, "level": %d}' % level
         member = await self.ns.context.tree.create_ephemeral(
             f"{self.ns.path}/.kafka/brokers", lambda each: f"broker-{each:x}-", data
         )
@@ -107,7 +106,7 @@ def batch_of(*values, producer=(-1, -1, -1)):
     return encode_batch([each if isinstance(each, KafkaRecord) else KafkaRecord(each) for each in values], producer)
 
 
-def simulated(brokers=1, bookies=3, seconds=600, seed=1, old_formats=False, bookie_settings=None, **settings):
+def simulated(brokers=1, bookies=3, seconds=600, seed=1, bookie_settings=None, **settings):
     """Run an async test with a `Rig` as its first argument. Settings have underscores for dots."""
 
     def decorate(test):
@@ -124,8 +123,7 @@ def simulated(brokers=1, bookies=3, seconds=600, seed=1, old_formats=False, book
             async def main():
                 cluster = SimulatedBrokers(sim, brokers, {k.replace("_", "."): v for k, v in settings.items()})
                 namespace = await namespace_on(sim, CLIENT)
-                if not old_formats:
-                    await sim.on(CLIENT, mark_new_cluster(namespace.client.context.driver.unwrapped))
+                await sim.on(CLIENT, mark_new_cluster(namespace.client.context.driver.unwrapped))
                 await cluster.start()
                 await sim.on(CLIENT, test(Rig(sim, cluster, namespace), **fixtures))
 

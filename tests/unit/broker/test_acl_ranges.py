@@ -2,13 +2,13 @@
 
 import asyncio
 import json
+import zlib
 
 import pytest
 
 from bookkeeper.broker.access.authorizer import TOPIC, Access, AclIndex
 from bookkeeper.broker.errors import Code
-from bookkeeper.topics.acls import AclFilter, Acls, InvalidAclError, Operation, read_stored
-from bookkeeper.topics.errors import OldBrokerError
+from bookkeeper.topics.acls import AclFilter, AclList, Acls, InvalidAclError, Operation, read_stored
 
 from .rig import simulated
 from .test_acls import ME, ON, acl, creation
@@ -23,7 +23,9 @@ async def store_as_release_0_3_0(namespace, *acls):
 
 
 async def format_version(k):
-    return json.loads((await k.ns.context.tree.get(Acls(k.ns).path)).data)["v"]
+    """Return the highest version among the records of the ACLs."""
+    _, contents = await AclList(k.ns).load()
+    return max(json.loads(zlib.decompress(part))["v"] for part in contents.parts.values())
 
 
 async def create(k, *acls):
@@ -71,7 +73,7 @@ async def test_empty_hosts_and_malformed_ranges_are_refused(k):
 
 @pytest.mark.parametrize("open_by_default", [False, True])
 def test_an_upgrade_grants_nothing_until_a_range_is_added_again(open_by_default):
-    @simulated(old_formats=True, allow_everyone_if_no_acl_found=open_by_default, **ON)
+    @simulated(allow_everyone_if_no_acl_found=open_by_default, **ON)
     async def run(k):
         allow, other = (acl(f"read topic {name}", host="10.0.0.0/8") for name in "ab")
         denials = acl("-read topic c", host="10.0.0.0/8"), acl("-read topic d", host="10.0.0.0/33")
@@ -91,16 +93,3 @@ def test_an_upgrade_grants_nothing_until_a_range_is_added_again(open_by_default)
         assert (await readable(k, "10.0.0.1", *"abcde"), await format_version(k)) == (["d", "e"], 1)
 
     run()
-
-
-@simulated(old_formats=True, allow_everyone_if_no_acl_found=True, **ON)
-async def test_ranges_are_refused_while_a_broker_would_ignore_them(k):
-    old = await k.register_old_broker("0.3.0")
-    ranged, plain = acl("-read topic", host="10.0.0.0/8"), acl("read topic")
-    assert await create(k, ranged, plain) == [Code.UNSUPPORTED_VERSION, Code.NONE]
-    with pytest.raises(OldBrokerError, match="upgrade or stop k9:9092"):
-        await Acls(k.ns).add([ranged])
-    assert (await Acls(k.ns).read(), await format_version(k)) == ({plain}, 1)
-    await old.release()
-    assert await create(k, ranged) == [Code.NONE]
-    assert [await readable(k, host, "t") for host in ("10.0.0.1", "11.0.0.1")] == [[], ["t"]]

@@ -5,14 +5,13 @@ import logging
 
 import pytest
 
-from bookkeeper.broker import Broker, BrokerConfiguration
 from bookkeeper.broker.access import authorizer
 from bookkeeper.broker.access.authorizer import CLUSTER, GROUP, TOPIC, AclIndex
 from bookkeeper.broker.errors import Code
 from bookkeeper.broker.network.messages import VERSIONS
 from bookkeeper.errors import StreamMetadataError
 from bookkeeper.topics.acls import Acl, AclFilter, Acls, Operation, PatternType, Permission, ResourceType
-from bookkeeper.topics.errors import OldBrokerError, TopicLimitError
+from bookkeeper.topics.errors import TopicLimitError
 from tests.simulator.workloads.broker.client import produce_request
 
 from .rig import batch_of, simulated
@@ -266,12 +265,9 @@ async def test_all_denials_are_counted_and_their_log_is_bounded(k, monkeypatch):
 
 
 @simulated()
-async def test_without_an_authorizer_any_acl_denies_all_and_release_0_2_0_prevents_enabling_one(k):
+async def test_without_an_authorizer_any_acl_denies_all(k):
     assert not (await k.create())["error_code"]
     await grant_only(k, "all topic *")
     assert (await k.create("other"))["error_code"] == Code.TOPIC_AUTHORIZATION_FAILED
     await grant_only(k)
     assert not (await k.create("other"))["error_code"]
-    await k.register_old_broker()
-    with pytest.raises(OldBrokerError):
-        await Broker(k.ns, BrokerConfiguration.from_mapping({"authorizer.class.name": "StandardAuthorizer"})).start()

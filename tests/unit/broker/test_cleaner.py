@@ -10,13 +10,12 @@ from bookkeeper.broker.errors import Code
 from bookkeeper.broker.partitions.appender import load_producers
 from bookkeeper.client.store import Calls
 from bookkeeper.topics.configs import config_warnings
-from bookkeeper.topics.errors import InvalidTopicConfigError, OldBrokerError
+from bookkeeper.topics.errors import InvalidTopicConfigError
 from bookkeeper.topics.topic import Topic
 from tests.simulator.workloads.broker.client import KafkaRecord
 from tests.support.waiting import until
 
 from .rig import simulated
-from .test_old_brokers import is_fenced
 from .test_topics import alter, configs_of
 
 EAGER = {"cleanup_policy": "compact", "max_compaction_lag_ms": 1000}
@@ -151,23 +150,10 @@ async def test_a_topic_of_release_0_2_0_keeps_every_record_until_compaction_is_e
     with pytest.raises(InvalidTopicConfigError, match=r"delete\.retention\.ms=a day.*topic alter t"):
         await k.topics.enable_compaction(topics := await k.topics.list())
     await k.configure(delete_retention_ms=None)
-    assert (await offsets_after(k, 5), await is_fenced(k)) == ([0, 1, 2], False)
+    assert await offsets_after(k, 5) == [0, 1, 2]
     await k.topics.enable_compaction(topics)
-    assert (await offsets_after(k, 5), await is_fenced(k), await k.send(b"v")) == ([1, 2], True, "INVALID_RECORD")
+    assert (await offsets_after(k, 5), await k.send(b"v")) == ([1, 2], "INVALID_RECORD")
     assert "compaction.enabled" not in await configs_of(k)
-
-
-@cleaning
-async def test_no_topic_compacts_while_an_old_broker_is_registered(k):
-    old = await k.register_old_broker()
-    await k.create("altered")
-    with pytest.raises(OldBrokerError):
-        await k.topics.create("created", 1, {"cleanup.policy": "compact"})
-    with pytest.raises(OldBrokerError):
-        await k.configure("altered", **EAGER)
-    await old.release()
-    await k.topics.create("checked", 1, {"cleanup.policy": "compact"}, dry_run=True)
-    assert ([topic.requests_compaction for topic in await k.topics.list()], await is_fenced(k)) == ([False], False)
 
 
 @cleaning

@@ -201,18 +201,6 @@ async def test_all_brokers_follow_a_moved_id_counter_and_no_group_is_set_back(k)
 
 
 @simulated()
-async def test_no_epoch_is_announced_for_an_old_broker_and_its_own_is_accepted(k):
-    await k.register_old_broker()
-    await k.create(partitions=2)
-    await move_id_counter(k)
-    await asyncio.sleep(11)
-    led = {each["leader_id"]: each for each in (await k.metadata())["partitions"]}
-    assert (led[9]["leader_epoch"], led[1]["leader_epoch"] > 1) == (-1, True)
-    wanted = [{"topic": "t", "partitions": [{"partition": led[1]["partition_index"], "current_leader_epoch": 0}]}]
-    assert not (await k.call("Fetch", topics=wanted))["responses"][0]["partitions"][0]["error_code"]
-
-
-@simulated()
 async def test_a_broker_at_a_new_address_leads_the_partitions_once_it_has_started(k):
     await k.create()
     await k.brokers.stop("k1")

@@ -6,11 +6,9 @@ from functools import partial
 
 import pytest
 
-import bookkeeper
 from bookkeeper.broker.errors import Code
 from bookkeeper.broker.groups.assignors import ASSIGNORS
 from bookkeeper.errors import UnsafeOperationError
-from bookkeeper.metadata.cluster_state.format_level import raise_format_level
 from bookkeeper.topics.group_members import Consumer
 from tests.simulator.workloads.broker.members import Member
 from tests.simulator.workloads.broker.requests import join_group
@@ -176,17 +174,6 @@ async def test_members_and_offsets_survive_the_loss_of_the_metadata_store(k):
     await k.commit(2, member_id="a", generation_id_or_member_epoch=a.epoch)
     await lose_store(k, backup)
     assert (await beat(a), await beat(b), await k.committed()) == ([0], [1], 2)
-
-
-@simulated(old_formats=True)
-async def test_a_cluster_of_the_previous_release_must_opt_in(k):
-    store = k.ns.client.context.driver
-    await raise_format_level(store.tree, await store.cluster_directory(), 1)
-    await k.create()
-    a = member(k, "a")
-    assert "bookkeeper metadata upgrade" in (await a.heartbeat())["error_message"]
-    await bookkeeper.Admin(k.ns.client).cluster.upgrade()
-    assert await beat(a) == [0]
 
 
 @pytest.mark.parametrize("name", ASSIGNORS)

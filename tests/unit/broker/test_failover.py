@@ -8,7 +8,6 @@ import pytest
 from kafka.protocol.consumer import FetchResponse
 from kafka.protocol.producer import ProduceResponse
 
-from bookkeeper.broker.cluster import membership as cluster
 from bookkeeper.broker.errors import Code
 from tests.simulator.workloads.broker.client import produce_request, produce_result
 
@@ -72,17 +71,17 @@ async def test_a_partition_keeps_its_epoch_while_it_keeps_its_leader(k):
 
 
 @simulated(brokers=2)
-async def test_partitions_share_an_epoch_beside_release_0_6_0_and_none_falls_afterwards(k):
-    await k.create(partitions=6), await k.create("other")
-    before = await leaders(k)
-    for _ in range(2):
-        old = await k.register_old_broker("0.6.0")
-        renumbered(before, before := await leaders(k))
-        assert len({epoch for _, epoch in before}) == 1
-        await old.release()
-        renumbered(before, before := await leaders(k))
-        await k.topics.delete("other"), await k.create("other")
-        assert await leaders(k) == before
+async def test_no_epoch_falls_when_the_record_of_release_0_6_0_gets_its_floor(k):
+    """That release announced the assignment epoch for every partition."""
+    await k.create(partitions=6)
+    for name in list(k.brokers.running):
+        k.brokers.kill(name)
+        k.sim.cluster.expire_session(name)
+    path = f"{k.ns.path}/.kafka/epoch"
+    await k.ns.context.tree.write(path, b'{"v": 2, "rows": {"epoch": 0, "assignment": 40}}')
+    await k.restart()
+    assert min(epoch for _, epoch in await leaders(k)) >= 40
+    assert json.loads((await k.ns.context.tree.get(path)).data)["rows"]["floor"] == 40
 
 
 @simulated(brokers=2)
@@ -153,25 +152,6 @@ async def test_the_end_of_an_epoch_includes_records_that_another_leader_may_have
         await asyncio.sleep(0.1)
         assert (await k.offset(), await end_of_epoch(k, 0)) == (1, 2)
         k.sim.world.heal()
-
-
-@pytest.mark.parametrize("returns", [True, False])
-@simulated(old_formats=True, brokers=0)
-async def test_older_brokers_are_excluded_once_all_are_upgraded_or_long_gone(k, returns, monkeypatch):
-    async def is_excluded():
-        await asyncio.sleep(20)
-        node = await k.ns.context.tree.get(f"{k.ns.path}/.kafka/epoch")
-        return node is not None and json.loads(node.data)["v"] == 2
-
-    monkeypatch.setattr(cluster, "ABSENT_SECONDS", 30)
-    await k.ns.context.tree.make(f"{k.ns.path}/.kafka/brokers")
-    old = await k.register_old_broker("0.3.0")
-    await k.brokers.start("k1")
-    assert [await is_excluded() for _ in range(2)] == [False, False]
-    await old.release()
-    if returns:
-        await k.brokers.start("k9")
-    assert [await is_excluded() for _ in range(2)] == [returns, True]
 
 
 @simulated(brokers=2)

@@ -7,6 +7,7 @@ import pytest
 from bookkeeper import EARLIEST, Codec, RetentionMode, RetentionPolicy, StreamPolicy
 from bookkeeper.broker.errors import Code
 from bookkeeper.topics.errors import TopicError
+from bookkeeper.topics.topic import encode_topics
 
 from .rig import simulated
 
@@ -24,10 +25,6 @@ async def serve_stream(k):
 async def grow(k, count, **body):
     response = await k.call("CreatePartitions", topics=[{"name": "t", "count": count, "assignments": None}], **body)
     return response["results"][0]
-
-
-async def is_fenced(k):
-    return await k.ns.context.tree.get(f"{k.ns.path}/.kafka/brokers/{FENCE}") is not None
 
 
 @simulated()
@@ -68,24 +65,9 @@ async def test_deleting_the_topic_deletes_all_its_streams(k):
     assert await k.topics.list() == []
 
 
-@simulated(old_formats=True)
-async def test_older_brokers_prevent_growth_and_are_then_kept_out(k):
-    await serve_stream(k)
-    old = await k.register_old_broker("0.3.0")
-    for validate_only in (True, False):
-        refused = await grow(k, 2, validate_only=validate_only)
-        assert refused["error_code"] == Code.INVALID_PARTITIONS
-        assert "upgrade or stop k9:9092" in refused["error_message"]
-    await old.release()
-    assert (await grow(k, 2, validate_only=True))["error_code"] == Code.NONE
-    assert ((await k.topics.get("t")).partitions, await is_fenced(k)) == (1, False)
-    await grow(k, 2)
-    assert await is_fenced(k)
-
-
-@simulated(old_formats=True)
-async def test_older_clients_cannot_take_the_stream_for_every_partition(k):
+@simulated()
+async def test_a_grown_stream_is_stored_like_a_created_topic(k):
     await serve_stream(k)
     await grow(k, 2)
-    _, partitions, _, _, origin, _ = json.loads((await k.ns.context.tree.get(k.topics.path)).data)["topics"]["t"]
+    _, partitions, _, _, origin, _ = json.loads(encode_topics(await k.topics.stored()))["topics"]["t"]
     assert (partitions, origin, (await k.topics.get("t")).configs) == (2, "created", {})

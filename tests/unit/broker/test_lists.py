@@ -12,7 +12,6 @@ import bookkeeper
 from bookkeeper.administration.backup.namespaces import read_namespace, write_namespace
 from bookkeeper.broker.cluster.assignment import assign
 from bookkeeper.errors import ServiceUnavailable, StreamMetadataError
-from bookkeeper.streams.features import Feature
 from bookkeeper.topics import topic_list
 from bookkeeper.topics.acls import Acl, AclList, Acls, Operation, ResourceType
 from bookkeeper.topics.catalog import Topics
@@ -24,7 +23,7 @@ from bookkeeper.topics.parts import bucket_of, parts_directory
 from bookkeeper.topics.revocations import UnsavedRevocation
 from bookkeeper.topics.topic import Topic
 from bookkeeper.topics.upgrade import lists_of, upgrade_namespace
-from tests.support.formats import forget_format_level
+from tests.support.formats import store_lists_whole
 
 CONFIGS = {"cleanup.policy": "delete", "retention.ms": "604800000", "min.insync.replicas": "2"}
 
@@ -163,10 +162,9 @@ async def test_parts_that_an_older_backup_copied_at_different_times_are_usable(n
 
 @pytest.mark.slow
 async def test_a_conversion_can_stop_after_any_write_and_be_restored(ns, tmp_path, monkeypatch):
-    await forget_format_level(ns.client)
     await fill(ns, 4)
+    await store_lists_whole(ns)
     before, commit, forms = await values(ns), ns.context.tree.commit, set()
-    assert not await ns.context.features.allows(Feature.LISTS_IN_PARTS)
 
     async def last_commit(operations):
         await commit(operations)
@@ -178,12 +176,11 @@ async def test_a_conversion_can_stop_after_any_write_and_be_restored(ns, tmp_pat
             assert not await upgrade_namespace(ns)
             break
         except ServiceUnavailable:
-            forms.add(split := sum([(await each.load())[1].split for each in lists_of(ns)]))
+            forms.add(sum([(await each.load())[1].split for each in lists_of(ns)]))
         async with new_namespace(tmp_path / f"{number}.db") as copy:
             nodes = await read_namespace(ns.context.tree, "/ns")
             await write_namespace(copy.context.tree, nodes, copy.client.service_uri)
             assert await values(copy) == await values(ns) == before
-            assert await copy.context.features.allows(Feature.LISTS_IN_PARTS) == bool(split)
     assert forms == {*range(7)}
 
 
@@ -203,18 +200,17 @@ async def test_a_backup_copies_a_changing_list_at_one_moment(ns, tmp_path, monke
         assert await Acls(copy).read() == {*map(acl, range(60))}
 
 
-async def test_later_namespaces_follow_the_cluster(ns):
-    await forget_format_level(ns.client)
-    for path, upgraded in ("/before", False), ("/after", True):
-        async with bookkeeper.open_namespace(path, client=ns.client, create=True) as other:
-            await Topics(other).create("t")
-            assert await other.context.features.allows(Feature.LISTS_IN_PARTS) == upgraded
-        await bookkeeper.Admin(ns.client).cluster.upgrade()
+async def test_a_whole_list_is_converted_by_its_next_change(ns):
+    await Acls(ns).add([acl(0)])
+    await store_lists_whole(ns)
+    await Acls(ns).add([acl(1)])
+    _, contents = await AclList(ns).load()
+    assert (contents.split, contents.value.acls) == (True, {acl(0), acl(1)})
 
 
 async def test_a_nested_namespace_is_converted_by_name(ns):
-    await forget_format_level(ns.client)
     async with bookkeeper.open_namespace("/ns/inner", client=ns.client, create=True) as inner:
         await Topics(inner).create("t")
+        await store_lists_whole(inner)
         assert await bookkeeper.Admin(ns.client).cluster.upgrade(namespaces=["/ns/inner"]) == ("/ns", "/ns/inner")
-        assert await inner.context.features.allows(Feature.LISTS_IN_PARTS)
+        assert (await Topics(inner).topic_list.load())[1].split

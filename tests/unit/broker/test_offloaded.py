@@ -114,7 +114,7 @@ async def test_every_broker_must_confirm_that_it_can_open_a_file(k, tmp_path):
     with pytest.raises(ArchiveError, match="no archive that an administrator has allowed"):
         await ask_brokers(k.ns.context, replace(copy, uri=str(tmp_path / "file")))
     await k.ns.maintain()
-    await k.register_old_broker("0.6.0")
+    await k.register_silent_broker()
     with pytest.raises(ArchiveError, match="broker 9 did not confirm"):
         await ask_brokers(k.ns.context, copy)
     await asyncio.sleep(1)

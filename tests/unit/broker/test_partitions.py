@@ -492,12 +492,9 @@ async def test_refused_batches_cost_few_reads_of_the_settings_and_no_segment(k, 
 
 
 @simulated()
-async def test_large_records_are_stored_up_to_the_limit_that_all_brokers_can_read(k):
+async def test_large_records_are_stored_up_to_the_limit(k):
     await k.create(max_message_bytes=9_000_000)
-    largest, old = bytes(LARGEST_RECORD - 12), await k.register_old_broker()
-    assert await k.send(bytes(1 << 20)) == "MESSAGE_TOO_LARGE"
-    await old.release()
-    await asyncio.sleep(1)
+    largest = bytes(LARGEST_RECORD - 12)
     assert [await k.send(b"a", value, b"z") for value in (largest + b"x", largest)] == ["MESSAGE_TOO_LARGE", 0]
     await k.restart()
     native = [KeyedRecord.decode(record.payload).value async for record in await k.ns.open_reader("t/0", tail=False)]

@@ -13,6 +13,7 @@ from bookkeeper.client.store import Calls
 from bookkeeper.streams.policy_changes import DEFAULTS
 from bookkeeper.streams.retention.policies import encode_policy
 from bookkeeper.streams.stream import Stream
+from bookkeeper.topics.topic import encode_topics
 
 from .rig import simulated
 from .test_topics import alter, configs_of
@@ -177,7 +178,7 @@ def test_stream_policy_shows_inherited_limits_and_only_retention_options_end_tha
     run()
 
 
-@simulated(old_formats=True, log_retention_check_interval_ms=1000)
+@simulated(log_retention_check_interval_ms=1000)
 async def test_an_empty_cleanup_policy_keeps_every_record(k):
     await k.ns.set_policy(StreamPolicy(auto(max_age=1)))
     await k.create(cleanup_policy="", retention_ms=1000, segment_ms=1000)
@@ -186,7 +187,7 @@ async def test_an_empty_cleanup_policy_keeps_every_record(k):
         await k.restart()
     assert (await start_after(k, 20), (await configs_of(k))["cleanup.policy"]) == (0, "")
     assert not (await k.ns.purge("t/0")).deleted
-    assert b'"cleanup.policy":"none"' in (await k.ns.context.tree.get(k.topics.path)).data  # safe for release 0.3.0
+    assert b'"cleanup.policy":"none"' in encode_topics(await k.topics.stored())
     await k.call("DeleteRecords", topics=[{"name": "t", "partitions": [{"offset": 1}]}])
     assert await k.offset(-2) == 1
 

@@ -7,7 +7,6 @@ import pytest
 
 from bookkeeper import Codec, CorruptEntryError, MergingPolicy, SequenceId
 from bookkeeper.broker.encoding.batches import codec_of, compress
-from bookkeeper.metadata.cluster_state.format_level import raise_format_level
 from bookkeeper.streams.formats import kafka_batch
 from bookkeeper.streams.formats.columns import KeyedSpans, decode_columns, split_keyed
 from bookkeeper.streams.formats.entry import decode_entry, encode_batch_entry, encode_entry, holds_batch
@@ -16,7 +15,6 @@ from bookkeeper.streams.formats.keyed import encode_keyed
 from bookkeeper.streams.formats.records import CONTROL, encode_record
 from bookkeeper.streams.retention.policies import StreamPolicy
 from bookkeeper.streams.stream import Stream
-from bookkeeper.topics.errors import InvalidTopicConfigError
 from tests.simulator.workloads.broker.client import KafkaRecord, decode_batches, encode_batch, encode_records
 
 from .rig import simulated
@@ -164,32 +162,6 @@ async def test_a_batch_beyond_the_limits_is_converted(k):
     await k.restart()
     assert await k.offset() == kafka_batch.MAX_RECORDS + 3
     assert not any(map(holds_batch, await entries(k)))
-
-
-@simulated(old_formats=True)
-async def test_the_format_needs_the_upgrade_and_no_older_broker(k):
-    async def write_after(seconds):
-        await asyncio.sleep(seconds)
-        await k.send(*events(0, 10))
-        return await formats(k)
-
-    store = k.ns.client.context.driver
-    await raise_format_level(store.tree, await store.cluster_directory(), 2)
-    await k.create()
-    assert await write_after(0) == [False]
-    member = await k.register_old_broker("0.6.0")
-    with pytest.raises(InvalidTopicConfigError, match=r"release 0\.6\.0"):
-        await k.configure(store_producer_batches="true")
-    await raise_format_level(store.tree, await store.cluster_directory())
-    [broker] = k.brokers.running.values()
-    await asyncio.sleep(1)
-    assert not broker.cluster.stores_batches(await k.topics.get("t"))
-    await member.release()
-    await asyncio.sleep(1)
-    await k.restart()
-    assert await write_after(0) == [False, True]
-    listing = await k.ns.context.tree.children(f"{k.ns.path}/.kafka/brokers")
-    assert "this-namespace-needs-a-release-after-0.6.0" in listing.names
 
 
 @simulated(tail_cache_bytes=0)

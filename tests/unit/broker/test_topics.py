@@ -224,15 +224,14 @@ async def test_an_interrupted_operation_spares_a_stream_that_got_records_meanwhi
     assert (await k.ns.count("t/2"), await k.ns.policy("t/2")) == (1, StreamPolicy())
 
 
-@simulated(old_formats=True)
+@simulated()
 async def test_a_growth_records_the_end_of_all_acknowledged_records(k):
     await k.create()
     for total in 2, 3:
         await k.send(b"a")
         topic = await k.topics.add_partitions("t", total)
     assert await k.topics.growths.of(topic) == [[1], [2, 0]]
-    stored = (await k.ns.context.tree.get(k.topics.growths.path)).data.decode()
-    assert stored == '{"v":1,"growths":[["ID",[1]],["ID",[2,0]]]}'.replace("ID", topic.id)
+    assert (await k.topics.growths.read()).growths == [(topic.id, [1]), (topic.id, [2, 0])]
 
 
 @simulated()
@@ -321,17 +320,6 @@ async def test_concurrent_creations_keep_all_replication_factors(k):
     assert await k.topics.factors.read() == {topic.id: 3 for topic in topics}
 
 
-@simulated()
-async def test_the_topic_list_gets_no_configuration_that_a_running_broker_lacks(k):
-    name, old = "remote.log.copy.disable", await k.register_old_broker()
-    await k.create(remote_log_copy_disable="false")
-    assert [await alter(k, 0, name, value) for value in ("FALSE", "true")] == [Code.NONE, Code.INVALID_CONFIG]
-    assert ((await k.topics.get("t")).configs, (await configs_of(k))[name]) == ({}, "false")
-    await old.release()
-    assert (await alter(k, 0, name, "true"), (await configs_of(k))[name]) == (Code.NONE, "true")
-    assert (await alter(k, 1, name), (await k.topics.get("t")).configs) == (Code.NONE, {})
-
-
 @pytest.mark.parametrize(
     ("name", "default", "other", "invalid"),
     [
@@ -342,13 +330,9 @@ async def test_the_topic_list_gets_no_configuration_that_a_running_broker_lacks(
     ],
 )
 @simulated()
-async def test_configurations_of_kafka_4_4_are_stored_once_all_brokers_know_them(k, name, default, other, invalid):
-    old = await k.register_old_broker("0.3.0")
-    await k.create(**{name: default}, remote_log_copy_disable="true")
-    assert [await alter(k, 0, name, value) for value in (default, other)] == [Code.NONE, Code.INVALID_CONFIG]
-    assert (await k.topics.get("t")).configs == {"remote.log.copy.disable": "true"}
-    await old.release()
+async def test_configurations_of_kafka_4_4_are_stored_and_reset(k, name, default, other, invalid):
+    await k.create(**{name: default})
     assert [await alter(k, 0, name, value) for value in (other, invalid)] == [Code.NONE, Code.INVALID_CONFIG]
     assert (await configs_of(k))[name] == other
     await alter(k, 1, name)
-    assert name not in {**(await k.topics.get("t")).configs, **await configs_of(k)}
+    assert name not in await configs_of(k)

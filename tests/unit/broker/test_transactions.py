@@ -13,7 +13,6 @@ from bookkeeper.streams.named_segments import NamedSegments
 from bookkeeper.streams.transactions import index
 from bookkeeper.streams.transactions.notices import Notices
 from bookkeeper.topics.transactions import coordinator, rules
-from bookkeeper.topics.upgrade import upgrade_namespace
 from tests.simulator.workloads.broker.client import KafkaRecord
 from tests.simulator.workloads.broker.transactional import TransactionalProducer
 
@@ -372,17 +371,6 @@ async def test_transactions_and_producers_are_described(k):
         [active] = response["topics"][0]["partitions"][0]["active_producers"]
         assert (active["last_sequence"], active["current_txn_start_offset"]) == (1, 1)
         await k.restart()
-
-
-@simulated(old_formats=True)
-async def test_an_existing_cluster_must_opt_in(k):
-    await k.create()
-    await k.commit(0)
-    [refusal] = (await k.call("FindCoordinator", 4, key_type=1, coordinator_keys=["p"]))["coordinators"]
-    assert "bookkeeper metadata upgrade" in refusal["error_message"]
-    assert await TransactionalProducer(k.client, "p").initialise() is Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
-    await upgrade_namespace(k.ns)
-    await send(await producer(k), "a")
 
 
 @simulated()

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
+import bookkeeper
 from bookkeeper.bookie.file_names import FENCE_MARKER
 from bookkeeper.bookie.host.validate import warn
 from bookkeeper.cli.app import app
@@ -19,9 +20,11 @@ from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.settings import startup
 from bookkeeper.settings.sources import NODE_HEADER, NODE_IGNORED
 from tests.support.certificates import Pki
+from tests.support.formats import set_format_level
 
 BASE = "zkServers=127.0.0.1:1\njournalDirectory=j\nledgerDirectories=l\nbookieId=b1\nallowLoopback=true\n"
 BASE += "advertisedAddress=127.0.0.1\n"
+NO_STORE = "metadataServiceUri=sqlite:///missing/meta.db\n"
 DB = "ledgerStorageClass=org.apache.bookkeeper.bookie.storage.ldb.DbLedgerStorage\n"
 
 
@@ -199,16 +202,41 @@ def test_a_bookie_of_pulsar_neither_repairs_nor_backs_up_by_default():
 
 def test_a_brokers_file_is_checked_with_the_clusters_settings():
     Path("broker.properties").write_text("listeners=PLAINTEXT://:9092")
-    result = check("", "--properties", "broker.properties")
+    result = check(NO_STORE, "--properties", "broker.properties")
     assert (result.exit_code, "allowUnauthenticatedAccess=true" in result.stderr) == (1, True)
     assert "bookkeeper acl list" in result.stdout
-    assert check("allowUnauthenticatedAccess=true", "--properties", "broker.properties").exit_code == 0
+    result = check(f"{NO_STORE}allowUnauthenticatedAccess=true", "--properties", "broker.properties")
+    assert (result.exit_code, "unknown whether it needs" in result.stdout) == (0, True)
+
+
+@pytest.mark.parametrize("server", ["node", "broker"])
+def test_a_node_or_broker_is_refused_until_the_clusters_upgrade(tmp_path, server):
+    async def create_old_cluster():
+        async with bookkeeper.connect_admin(uri, metadata_only=True) as admin:
+            await admin.cluster.create()
+        async with bookkeeper.connect(uri) as client:
+            await set_format_level(client, 2)
+
+    def run(*words):
+        return CliRunner().invoke(app, [*words, "--conf", "node.conf"], catch_exceptions=False)
+
+    uri = f"sqlite://{tmp_path}/meta.db"
+    asyncio.run(create_old_cluster())
+    Path("node.conf").write_text(f"{NODE_HEADER}\nmetadataServiceUri={uri}\n{DB}{BASE}")
+    Path("broker.properties").write_text("listeners=PLAINTEXT://127.0.0.1:9092")
+    words = ["config", "check", *(["--properties", "broker.properties"] if server == "broker" else [])]
+    refused = run(*words)
+    assert (refused.exit_code, "run `bookkeeper metadata upgrade`" in refused.stderr) == (1, True)
+    assert f"The {server} would not start" in refused.stdout
+    assert run("metadata", "upgrade", "--force").exit_code == 0
+    accepted = run(*words)
+    assert (accepted.exit_code, "metadata upgrade" in accepted.output) == (0, False)
 
 
 def test_the_files_of_a_node_of_the_last_release_show_what_will_change():
     Path("conf").mkdir()
     Path("conf/broker.properties").write_text("listeners=PLAINTEXT://:9092")
-    Path("conf/node.conf").write_text(f"{NODE_HEADER}\n{NODE_IGNORED}tlsRequried is ignored\n{DB}{BASE}")
+    Path("conf/node.conf").write_text(f"{NODE_HEADER}\n{NODE_IGNORED}tlsRequried is ignored\n{NO_STORE}{DB}{BASE}")
     result = CliRunner().invoke(app, ["config", "check", "--conf", "conf/node.conf"], catch_exceptions=False)
     assert (result.exit_code, "The node would not start" in result.stdout) == (1, True)
     assert all(text in result.stderr for text in ("tlsRequried is ignored", "the broker's listener PLAINTEXT"))

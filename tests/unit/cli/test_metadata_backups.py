@@ -14,6 +14,7 @@ from dataclasses import replace
 import pytest
 from typer.testing import CliRunner
 
+import bookkeeper
 from bookkeeper.administration.backup.directory import newest_backup_ms
 from bookkeeper.administration.backup.files import exclusive_directory
 from bookkeeper.administration.backup.rotation import Entry
@@ -23,10 +24,11 @@ from bookkeeper.http_api.metrics.cluster import ClusterGauges
 from bookkeeper.http_api.metrics.exposition import Exposition, Windows
 from bookkeeper.metadata.cluster_state.backup_status import BackupStatus, publish_status
 from bookkeeper.metadata.cluster_state.bookie_records import cluster_directory
-from bookkeeper.metadata.cluster_state.format_level import raise_format_level, read_format_level
+from bookkeeper.metadata.cluster_state.format_level import read_format_level
 from bookkeeper.runtime import TaskScope
 from bookkeeper.runtime.disk.files import RealFiles
 from bookkeeper.runtime.real import RealRuntime
+from tests.support.formats import set_format_level
 from tests.support.waiting import until
 
 FIRST = Entry("0123abcd", 1, 1_800_000_000_000)
@@ -238,18 +240,14 @@ def test_the_newest_contents_win_over_a_later_backup_of_a_lagging_member(tmp_pat
     assert "different clusters" in run("verify", periodic, "--or", tmp_path / "foreign", code=1)
 
 
-@pytest.mark.parametrize("level", [0, 1, 2])
-def test_a_restored_cluster_keeps_its_format_level(tmp_path, uri, level):
-    async def level_of(store, *, lower=False):
-        async with driver_of(store, RealRuntime()) as driver:
-            directory = await cluster_directory(driver)
-            if lower:
-                await driver.tree.delete(f"{directory}/formats")
-            if lower and level:
-                await raise_format_level(driver.tree, directory, level)
-            return await read_format_level(driver.tree, directory)
-
-    assert asyncio.run(level_of(uri, lower=True)) == level
-    run("backup", tmp_path / "file", "-u", uri)
-    run("restore", tmp_path / "file", "-u", new := f"sqlite://{tmp_path}/new.db")
-    assert asyncio.run(level_of(new)) == level
+@pytest.mark.parametrize("level", [0, 1, 2, 3])
+async def test_a_restored_cluster_has_the_current_formats_but_trusts_only_the_backups_level(tmp_path, uri, level):
+    async with bookkeeper.connect(uri) as client:
+        await set_format_level(client, level)
+        await bookkeeper.Admin(client).backup(tmp_path / "file")
+    async with bookkeeper.connect_admin(new := f"sqlite://{tmp_path}/new.db", metadata_only=True) as admin:
+        plan = await admin.plan_restore(tmp_path / "file")
+        result = await admin.restore(plan)
+    assert (plan.backup.format_level, result.may_lack_revocations) == (level, level < 2)
+    async with driver_of(new, RealRuntime()) as driver:
+        assert await read_format_level(driver.tree, await cluster_directory(driver)) == 3

@@ -1,5 +1,6 @@
 """Join files, etcd's versions, and the decisions about space and retiring."""
 
+import zlib
 from dataclasses import replace
 
 import pytest
@@ -28,14 +29,18 @@ def test_the_records_keep_their_formats():
         b'{"v": 1, "cluster": "c", "host": "a", "hosts": ["a", "b"], "etcd_port": 7, "ca": "key"}'
     )
     record = storage.MachineRecord("c", "a", 1, 2**64 - 1, ("a",), {"a": "active"}, (3, 4), (3, 4, 5))
-    assert storage.RECORD.decode(data := storage.RECORD.encode(record), "") == record
+    data = storage.RECORD.encode(record)
+    assert storage.RECORD.decode(data, "") == record
     assert data.splitlines()[0] == (
         b'{"v": 1, "cluster": "c", "host": "a", "generation": 1, "member": 18446744073709551615, "hosts": ["a"], '
         b'"states": {"a": "active"}, "cluster_version": [3, 4], "member_version": [3, 4, 5]}'
     )
     assert (
-        registry.CLUSTER_RECORD.encode(registry.ClusterRecord("c", 1)) == b'{"v": 1, "cluster": "c", "generation": 1}'
+        registry.CLUSTER_RECORD.encode(registry.ClusterRecord("c", 1)) == b'{"v": 2, "cluster": "c", "generation": 1}'
     )
+    assert registry.CLUSTER_RECORD.decode(b'{"v": 1, "cluster": "c", "generation": 1}', "").generation == 1
+    of_0_7_0 = data.splitlines()[0].replace(b"5]}", b'5], "format_level": 3}')
+    assert storage.RECORD.decode(b"%s\n%08x\n" % (of_0_7_0, zlib.crc32(of_0_7_0)), "") == record
     assert registry.PRESENCE.encode(registry.Presence("p", 1, 2, is_ready=True)) == (
         b'{"v": 1, "problem": "p", "member": 1, "disowned": 2, "is_ready": true}'
     )

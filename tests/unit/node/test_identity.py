@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from bookkeeper.errors import BookKeeperError, ServiceUnavailable, UnsafeOperationError
+from bookkeeper.errors import BookKeeperError, ServiceUnavailable
 from bookkeeper.node import checks, proof
 from bookkeeper.node.addresses import Address, redirections
 from bookkeeper.node.etcd.registry import Presence, View
@@ -38,12 +38,12 @@ def test_a_twin_always_prevents_a_start_and_otherwise_a_call_always_allows_it():
     [
         (Reach.SELF, History.EMPTY, {*Peers}),
         (Reach.SELF, History.UNCHANGED, {*Peers}),
-        (Reach.SELF, History.CHANGED, {Peers.ABSENT, Peers.SILENT, Peers.OLDER}),
-        (Reach.SELF, History.UNRECORDED, {Peers.ABSENT, Peers.SILENT, Peers.OLDER}),
-        (Reach.NOBODY, History.EMPTY, {Peers.OLDER}),
-        (Reach.NOBODY, History.UNCHANGED, {Peers.ABSENT, Peers.SILENT, Peers.OLDER}),
+        (Reach.SELF, History.CHANGED, {Peers.ABSENT, Peers.SILENT}),
+        (Reach.SELF, History.UNRECORDED, {Peers.ABSENT, Peers.SILENT}),
+        (Reach.NOBODY, History.EMPTY, set()),
+        (Reach.NOBODY, History.UNCHANGED, {Peers.ABSENT, Peers.SILENT}),
         (Reach.NOBODY, History.CHANGED, set()),
-        (Reach.NOBODY, History.UNRECORDED, {Peers.ABSENT, Peers.SILENT, Peers.OLDER}),
+        (Reach.NOBODY, History.UNRECORDED, {Peers.ABSENT, Peers.SILENT}),
     ],
 )
 def test_only_these_nodes_start_without_a_call(reach, history, starts_with):
@@ -119,13 +119,10 @@ def test_a_mistaken_move_is_corrected_even_if_the_clock_went_back():
     assert redirections(JOIN.hosts, published, right.addresses) == {"a": "x", "v": "x", "w": "x", "b": "y"}
 
 
-async def test_without_etcd_or_a_recorded_upgrade_only_force_moves(tmp_path):
+async def test_a_machine_moves_while_etcd_is_down(tmp_path):
     join = JoinFile("id", HOST, (HOST,), free_port(2), ClusterCa.create().encode())
     join.write(path := tmp_path / "node.join")
-    with pytest.raises(UnsafeOperationError, match="metadata upgrade"):
-        await move(RealRuntime(), path, tmp_path, {HOST: "127.0.0.2"}, force=False)
-    assert JoinFile.read(path) == join
-    await move(RealRuntime(), path, tmp_path, {HOST: "127.0.0.2"}, force=True)
+    await move(RealRuntime(), path, tmp_path, {HOST: "127.0.0.2"})
     assert JoinFile.read(path).address == "127.0.0.2"
 
 

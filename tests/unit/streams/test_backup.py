@@ -35,6 +35,9 @@ class Observed:
     async def children(self, path, **options):
         return await self._call("children", path, **options)
 
+    async def get_fresh(self, paths):
+        return await self.get_many(paths)
+
     async def get_many(self, paths):
         return [await self.get(path) for path in paths]
 

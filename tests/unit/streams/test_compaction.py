@@ -43,7 +43,6 @@ from bookkeeper.streams.retention import paging
 from bookkeeper.streams.retention.offloaded import Offloaded
 from bookkeeper.streams.segments.ledgers import StreamLedgers
 from bookkeeper.streams.stream import Stream
-from bookkeeper.topics.members import Node
 from bookkeeper.topics.offsets import stream_offsets
 from tests.support.dying_tree import DyingTree, Killed, lives
 from tests.support.long_streams import data_ledgers
@@ -454,17 +453,6 @@ async def test_a_raised_grace_period_outlives_the_policy(ns, advance):
         assert not (await ns.compact("a")).deleted
         advance(2 * HOUR)
     assert (await ns.compact("a")).deleted
-
-
-async def test_compaction_is_refused_while_an_old_broker_is_registered(ns):
-    await write(ns, "aa")
-    await ns.context.tree.make("/ns/.kafka/brokers")
-    await ns.context.tree.create("/ns/.kafka/brokers/b", b'{"v": 1, "id": 1, "endpoints": {}}')
-    policy = StreamPolicy(codec=Codec.KV1, compaction=EAGER)
-    with pytest.raises(Unsupported, match="a broker of release"):
-        await ns.set_policy(policy, "a")
-    await ns.context.tree.write("/ns/.kafka/brokers/b", Node(1, {}, level=1).encode())
-    await ns.set_policy(policy, "a")
 
 
 async def test_compaction_needs_a_keyed_stream_without_offloaded_segments(ns):

@@ -27,7 +27,6 @@ from bookkeeper.streams.reading.seek import position_of
 from bookkeeper.streams.retention import paging
 from bookkeeper.streams.retention.offloaded import Offloaded
 from bookkeeper.streams.stream import Stream
-from bookkeeper.topics.members import Node
 from bookkeeper.topics.offsets import stream_offsets
 from tests.support.dying_tree import DyingTree, Killed, lives
 
@@ -233,11 +232,6 @@ async def test_a_merge_that_dies_at_any_step_loses_and_leaks_nothing(ns):
             break
 
 
-async def register_old_broker(ns):
-    await ns.context.tree.make(f"{ns.path}/.kafka/brokers")
-    await ns.context.tree.create(f"{ns.path}/.kafka/brokers/7-0000000001", Node(7, {}, level=1).encode())
-
-
 @pytest.mark.parametrize(
     ("interfere", "expected", "members"),
     [
@@ -246,7 +240,6 @@ async def register_old_broker(ns):
         (lambda ns: ns.truncate("a", DLSN(2, 0, 0), delete=True), "caef", [1, 1, 1]),
         (lambda ns: ns.truncate("a", DLSN(1, 0, 1)), "bcaef", [1, 1, 1, 1]),
         (lambda ns: ns.set_policy(StreamPolicy(), replace=True), "abcaef", [1, 1, 1, 1]),
-        (register_old_broker, "abcaef", [1, 1, 1, 1]),
     ],
 )
 async def test_a_merge_gives_way_to_a_concurrent_change(ns, interfere, expected, members):
@@ -271,16 +264,12 @@ async def test_by_default_only_a_compacted_stream_merges(ns):
     assert (letters(await read(ns)), await shape(ns)) == ("abcdefghijz", [9, 1])
 
 
-async def test_an_existing_namespace_merges_only_once_that_is_enabled_without_older_brokers(bookies):
+async def test_an_existing_namespace_merges_only_once_that_is_enabled(bookies):
     client = await bookies.connect()
     await bind(client.context.driver.tree, "/old", encode_binding(Binding.to(bookies.uri)))
     async with open_namespace("/old", client=client, create=True) as ns:
         await ns.set_policy(StreamPolicy(merging=PAIRS))
         await write(ns, *"abc")
-        await register_old_broker(ns)
-        with pytest.raises(Unsupported, match="upgrade or stop broker 7"):
-            await ns.enable_merging()
-        await ns.context.tree.delete("/old/.kafka/brokers/7-0000000001")
         await ns.maintain()
         assert await shape(ns) == [1, 1, 1]
         await ns.enable_merging()

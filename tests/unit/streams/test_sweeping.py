@@ -6,7 +6,6 @@ import pytest
 
 from bookkeeper import Codec, EpochConflictError, PublishKey, StalePositionError, StreamPolicy
 from bookkeeper.errors import IncorrectParameterError, ServiceUnavailable, StreamConflictError
-from bookkeeper.metadata.cluster_state.format_level import mark_new_cluster
 from bookkeeper.metadata.stores.identity import RESTORING
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.errors import StagingLostError
@@ -17,12 +16,6 @@ from bookkeeper.streams.publishing.marker import encode_marker
 from bookkeeper.streams.publishing.targets import extended
 from bookkeeper.topics.catalog import Topics
 from tests.support.interleaving import before
-
-
-@pytest.fixture
-async def upgraded(ns):
-    await mark_new_cluster(ns.client.context.driver.unwrapped)
-    return ns
 
 
 async def paths(ns, path="/ns"):
@@ -65,8 +58,8 @@ async def test_a_name_goes_with_its_last_stream(ns):
     assert await names(ns) == {"a", "d", "d/g", "h"}
 
 
-async def test_a_deleted_topic_leaves_the_keys_that_it_found(upgraded):
-    ns, found = upgraded, []
+async def test_a_deleted_topic_leaves_the_keys_that_it_found(ns):
+    found = []
     for name in "first", "second", "third":
         await ns.topics.create(name, 2, replication_factor=3)
         await write(ns, f"{name}/0")
@@ -78,12 +71,12 @@ async def test_a_deleted_topic_leaves_the_keys_that_it_found(upgraded):
     assert found[0] == found[1] == found[2]
 
 
-async def test_a_live_topic_keeps_its_rows(upgraded):
-    topics = Topics(upgraded)
+async def test_a_live_topic_keeps_its_rows(ns):
+    topics = Topics(ns)
     topic = await topics.create("t", replication_factor=3)
-    await write(upgraded, "t/0")
+    await write(ns, "t/0")
     await topics.add_partitions("t", 2)
-    await upgraded.maintain()
+    await ns.maintain()
     assert (await topics.factors.read(), await topics.growths.of(topic)) == ({topic.id: 3}, [[1]])
 
 
@@ -131,8 +124,7 @@ async def test_a_stream_that_is_created_during_the_sweep_keeps_its_settings(ns):
 
 
 @pytest.mark.parametrize("rounds", range(3))
-async def test_a_position_stays_stale_while_its_name_moves_into_the_bitmap(upgraded, rounds):
-    ns = upgraded
+async def test_a_position_stays_stale_while_its_name_moves_into_the_bitmap(ns, rounds):
     await write(ns, "a")
     old = str(await write(ns, "a"))
     await ns.delete("a")
@@ -151,15 +143,7 @@ async def test_a_damaged_bitmap_retires_every_name(ns):
     assert await is_retired(ns.context.tree, ns.context.logs.paths("a"))
 
 
-async def test_retired_names_and_markers_stay_until_the_upgrade(ns):
-    await publish(ns, "s", 0, "a")
-    await ns.delete("a")
-    assert await sinks(ns) == await sinks(ns) == ["s"]
-    assert ns.context.logs.paths("a").retired in await paths(ns)
-
-
-async def test_a_marker_goes_with_the_last_of_its_streams(upgraded):
-    ns = upgraded
+async def test_a_marker_goes_with_the_last_of_its_streams(ns):
     for epoch, streams in enumerate([[], ["a"], ["b/0"], []]):
         await publish(ns, "s", epoch, *streams)
         assert await sinks(ns) == ["s"]
@@ -173,8 +157,7 @@ async def test_a_marker_goes_with_the_last_of_its_streams(upgraded):
     assert await sinks(ns) == []
 
 
-async def test_a_marker_with_unknown_targets_goes_only_on_request(upgraded):
-    ns = upgraded
+async def test_a_marker_with_unknown_targets_goes_only_on_request(ns):
     await publish(ns, "s", 0, "a")
     await ns.context.tree.write("/ns/.sinks/s", encode_marker(replace(await ns.last_published("s"), targets=None)))
     await publish(ns, "s", 1, "b")
@@ -190,8 +173,7 @@ async def test_a_marker_with_unknown_targets_goes_only_on_request(upgraded):
 
 
 @pytest.mark.parametrize("event", ["create", "stage", "publish"])
-async def test_a_sink_that_is_used_during_its_removal_stays(upgraded, event):
-    ns = upgraded
+async def test_a_sink_that_is_used_during_its_removal_stays(ns, event):
     await publish(ns, "s", 0, "a")
     await ns.delete("a")
     events = {"create": lambda: ns.create("a"), "stage": lambda: ns.stage("s", 1)}
@@ -201,18 +183,17 @@ async def test_a_sink_that_is_used_during_its_removal_stays(upgraded, event):
         await ns.delete_sink("s")
 
 
-async def test_a_run_begins_although_maintenance_removes_its_empty_sink(upgraded):
-    await upgraded.context.tree.make("/ns/.sinks/s/staging")
-    with before(upgraded.context.tree, "create", upgraded.maintain):
-        await upgraded.stage("s", 0)
-    assert await sinks(upgraded) == ["s"]
+async def test_a_run_begins_although_maintenance_removes_its_empty_sink(ns):
+    await ns.context.tree.make("/ns/.sinks/s/staging")
+    with before(ns.context.tree, "create", ns.maintain):
+        await ns.stage("s", 0)
+    assert await sinks(ns) == ["s"]
 
 
-async def test_an_unfinished_publish_goes_with_its_streams(upgraded, monkeypatch):
+async def test_an_unfinished_publish_goes_with_its_streams(ns, monkeypatch):
     async def fail():
         raise ServiceUnavailable("the driver has died")
 
-    ns = upgraded
     monkeypatch.setattr(publisher, "SEGMENTS_PER_TRANSACTION", 1)
     with before(publisher.Publisher, "finish", fail), pytest.raises(ServiceUnavailable):
         await publish(ns, "s", 0, "a", "b")

@@ -15,9 +15,8 @@ from ...errors import MetadataError
 from ...metadata.transactions import MAX_ATTEMPTS
 from ...metadata.tree import EphemeralNode
 from ...runtime.tasks import first_completed
-from ...streams.brokers import brokers_directory
 from ...topics.lists import LargeTable
-from ...topics.members import LEVEL, Node, age_rank, exclude_old_brokers
+from ...topics.members import LEVEL, Node, age_rank, brokers_directory, exclude_old_brokers
 from ...topics.tables import NODE_IDS, Rows
 from ..errors import StartConflictError
 from .view import Cluster

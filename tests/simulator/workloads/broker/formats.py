@@ -1,4 +1,4 @@
-"""Switches a namespace to lists in parts while they change, with an operator whose command is interrupted.
+"""Converts the whole lists of an old backup to parts while they change, with an operator whose command is interrupted.
 
 One writer replaces all ACLs again and again, across several buckets. A reader must always find exactly one
 generation of them, no older than the last acknowledged one, and every lasting topic.
@@ -12,11 +12,11 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 
 from bookkeeper.errors import MetadataError
-from bookkeeper.metadata.cluster_state.format_level import raise_format_level
 from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.topics.acls import Acl, AclList, Operation, ResourceType, StoredAcls
 from bookkeeper.topics.topic_list import TopicList
 from bookkeeper.topics.upgrade import lists_of, upgrade_namespace
+from tests.support.formats import store_lists_whole
 
 from ...checkers.history import Violation
 from ..simulation import Simulation
@@ -33,30 +33,29 @@ def _generation(number: int) -> StoredAcls:
 
 
 class FormatSwitch:
-    """The programs of one seed, whose cluster is new, stays old, or is upgraded."""
+    """The programs of one seed, whose lists are in parts from the start, or whole as after a restore."""
 
     def __init__(self, sim: Simulation, counts: Counter[str], running: Callable[[], bool]) -> None:
         self._rng = sim.world.rng_for("formats")
-        self._kind = self._rng.choice(("new", "old", "upgraded", "upgraded"))
-        self.stays_old = self._kind == "old"
+        self._starts_whole = self._rng.random() < 0.7
         self._counts = counts
         self._running = running
         self._acknowledged = 0
 
     async def prepare(self, namespace: Namespace) -> None:
-        if self._kind == "new":
-            store = namespace.client.context.driver
-            await raise_format_level(store.tree, await store.cluster_directory())
+        """Store the first ACLs. Call this before any broker starts."""
+        await AclList(namespace).update(lambda _: asyncio.sleep(0, _generation(1)))
+        self._acknowledged = 1
+        if self._starts_whole:
+            await store_lists_whole(namespace)
 
     async def operate(self, namespace: Namespace) -> None:
         """Run the upgrade with a growing time limit until it completes."""
         await asyncio.sleep(self._rng.uniform(0, 5))
         limit = self._rng.uniform(0.001, 0.02)
-        while self._kind == "upgraded":
+        while self._starts_whole:
             with suppress(MetadataError, TimeoutError):
                 async with asyncio.timeout(limit := 1.5 * limit):
-                    store = namespace.client.context.driver
-                    await raise_format_level(store.tree, await store.cluster_directory())
                     await upgrade_namespace(namespace)
                 return
             with suppress(MetadataError):
@@ -96,5 +95,6 @@ class FormatSwitch:
     async def check(self, namespace: Namespace) -> None:
         await self._check_acls(AclList(namespace))
         for each in lists_of(namespace):
-            if (stored := (await each.load())[1]).size and stored.split == (self._kind == "old"):
-                raise Violation(f"{each.path} has the wrong form for a cluster that is {self._kind}")
+            _, stored = await each.load()
+            if stored.size and not stored.split:
+                raise Violation(f"{each.path} was not converted to parts")

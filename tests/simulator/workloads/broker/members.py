@@ -61,7 +61,7 @@ class ConsumerProtocolGroup:
     """Members join, leave, die and are slow to release. One counts as an owner until its session may have ended."""
 
     def __init__(self, name: str, rng: random.Random, now: Callable[[], float], counts: Counter[str]) -> None:
-        self.churning, self.is_refused = True, False
+        self.churning = True
         self.topics: dict[bytes, str] = {}
         """The names by id of the topics that the members commit to, which must not be deleted."""
         self._name, self._rng, self._now, self._counts = name, rng, now, counts
@@ -89,10 +89,9 @@ class ConsumerProtocolGroup:
         if self._rng.random() < 0.6:
             member.released_in |= dict.fromkeys(sorted(member.owned - member.assigned), member.epoch)
             member.owned &= member.assigned
-        sent_at, refusals = self._now(), {Code.UNSUPPORTED_VERSION, Code.UNRELEASED_INSTANCE_ID}
+        sent_at, refusals = self._now(), {Code.UNRELEASED_INSTANCE_ID}
         try:
             response = await member.heartbeat(**overrides)
-            self.is_refused = response["error_code"] == Code.UNSUPPORTED_VERSION
             checked(response, RETRIABLE | FENCED | refusals)
         except (OSError, RequestFailed):
             member.client.reset()

@@ -16,14 +16,12 @@ from bookkeeper.broker.errors import Code
 from bookkeeper.broker.network.messages import Message
 from bookkeeper.client.client import BookKeeper
 from bookkeeper.errors import BookKeeperError, StreamStateError
-from bookkeeper.metadata.cluster_state.format_level import mark_new_cluster
 from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.streams.stream import Stream
 from bookkeeper.topics.catalog import Topics
 from bookkeeper.topics.errors import TopicNotFoundError
 from bookkeeper.topics.topic import OFFSETS_TOPIC, State
 from bookkeeper.topics.transactions.admin import finish_unattended
-from bookkeeper.topics.upgrade import upgrade_namespace
 
 from ...checkers.history import Violation
 from ...checkers.transactions import Attempt, TransactionChecker
@@ -75,8 +73,6 @@ class TransactionPrograms:
 
     async def prepare(self, bk: BookKeeper) -> None:
         namespace, rng = namespace_of(self._sim, bk), self._sim.world.rng_for("transactions")
-        await mark_new_cluster(bk.context.driver.unwrapped)
-        await upgrade_namespace(namespace)
         configs = {"segment.ms": rng.choice(("700", "2000", "60000"))}
         if rng.random() < 0.4:
             grace = rng.choice(("3600000", "500")) if self._programs.configuration.restores else "500"

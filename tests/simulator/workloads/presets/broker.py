@@ -355,11 +355,11 @@ class BrokerWorkload(Preset):
     async def start_preset(self) -> list[str]:
         sim, namespace = self.sim, await namespace_on(self.sim, CLIENTS)
         configs = {"segment.bytes": self.rng.choice(["1024", "1000000"])}
-        await sim.on(CLIENTS, self.formats.prepare(namespace))
         topic = await sim.on(CLIENTS, Topics(namespace).create(TOPIC, PARTITIONS, configs))
         self.members.topics[bytes.fromhex(topic.id)] = TOPIC
         await sim.on(CLIENTS, Topics(namespace).create(RECREATED))
         await sim.on(CLIENTS, Topics(namespace).create(EMPTIED, 1, {"retention.ms": "1"}))
+        await sim.on(CLIENTS, self.formats.prepare(namespace))
         await self.brokers.start()
         writers = [*map(self.producer, range(5)), self.native_writer(namespace), self.recreate(Topics(namespace))]
         writers += [self.slow_producer(), self.empty(namespace), self.require_three_copies(namespace)]
@@ -390,9 +390,7 @@ class BrokerWorkload(Preset):
         await sim.until(lambda: self.committed == [len(log) for log in self.logs], 60)
         topics = await sim.on(CLIENTS, Topics(await namespace_on(sim, CLIENTS)).find([TOPIC, RECREATED, EMPTIED]))
         partitions = sorted((bytes.fromhex(each.id), index) for each in topics for index in range(each.partitions))
-        await sim.until(
-            lambda: self.members.is_refused if self.formats.stays_old else self.members.owned() == partitions, 60
-        )
+        await sim.until(lambda: self.members.owned() == partitions, 60)
         for task in (*self.consumers, *self.supervisors):
             task.cancel()
         await self._stop_brokers()
