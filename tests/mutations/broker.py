@@ -1,6 +1,6 @@
 """Mutations of the Kafka-protocol broker."""
 
-from bookkeeper.broker.apis import retries
+from bookkeeper.broker.apis import fetch_collector, retries
 from bookkeeper.broker.cluster import epochs
 from bookkeeper.broker.cluster.view import Cluster
 from bookkeeper.broker.errors import Code
@@ -55,7 +55,7 @@ def entries_are_confirmed_when_sent(monkeypatch):
 
 @mutation(BROKER)
 def offsets_beyond_the_end_are_out_of_range(monkeypatch):
-    monkeypatch.setattr(partition.Partition, "is_out_of_range", returning(True))
+    monkeypatch.setattr(fetch_collector, "is_out_of_range", returning(True))
 
 
 @mutation(BROKER)

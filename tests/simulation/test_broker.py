@@ -10,7 +10,7 @@ from bookkeeper.broker.apis import retries
 from bookkeeper.broker.errors import Code, KafkaError
 from bookkeeper.broker.groups.consumer_group import ConsumerGroup
 from bookkeeper.broker.partitions import appender
-from bookkeeper.broker.partitions.partition import Partition
+from bookkeeper.broker.partitions.writer_manager import WriterManager
 from bookkeeper.streams.formats.producers import ProducerState
 from bookkeeper.streams.writing.segment_writer import SegmentWriter
 from tests.simulator.runner import check_seed, run_seed
@@ -89,7 +89,7 @@ def test_torn_batches_are_completed_and_the_workload_detects_if_not(monkeypatch)
         [check_seed(seed, OPTIONS) for seed in range(5)]
 
 
-async def open_at_the_second_attempt(self, open_writer=Partition._open_writer):
+async def open_at_the_second_attempt(self, open_writer=WriterManager._open_writer):
     """A writer fails and recovers between two batches in flight. Random faults rarely end that quickly."""
     self.refused = not getattr(self, "refused", False)
     if self.refused:
@@ -99,7 +99,7 @@ async def open_at_the_second_attempt(self, open_writer=Partition._open_writer):
 
 @pytest.mark.long
 def test_batches_behind_a_failed_one_are_retried_and_the_workload_detects_if_not(monkeypatch):
-    monkeypatch.setattr(Partition, "_open_writer", open_at_the_second_attempt)
+    monkeypatch.setattr(WriterManager, "_open_writer", open_at_the_second_attempt)
     assert all(check_seed(seed, OPTIONS).counts["produce retries"] for seed in range(10))
     monkeypatch.setattr(retries, "RETRIABLE", set())
     violations = (run_seed(seed, OPTIONS).violation or "" for seed in range(20))  # some runs only stall

@@ -14,8 +14,9 @@ from ..topics.groups import partition_of_group
 from ..topics.topic import OFFSETS_TOPIC
 from ..topics.transactions.aborts import NOTHING, Aborts, Span, stream_of
 from .groups.coordinator import Coordinators
-from .partitions.partition import Partitions, Shared
+from .partitions.registry import Partitions
 from .repeating import repeat
+from .shared import Shared
 
 CONCURRENT_PARTICIPANTS = 16
 

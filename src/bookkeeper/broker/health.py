@@ -24,8 +24,9 @@ from ..runtime.steps import one_by_one
 from ..topics.reports import BrokerReport, BrokerReports
 from ..types import BookieId
 from .groups.coordinator import Coordinators
-from .partitions.partition import Partitions, Shared
+from .partitions.registry import Partitions
 from .repeating import repeat
+from .shared import Shared
 
 log = logging.getLogger(__name__)
 

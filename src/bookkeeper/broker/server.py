@@ -13,6 +13,7 @@ from .. import Namespace
 from ..runtime import TaskScope
 from ..security.exposure import ALL_INTERFACES
 from ..security.tls import TlsContext
+from ..topics.archive_cursors import ArchiveCursors
 from ..topics.members import Endpoint
 from ..topics.transactions.following import NoticeFollower
 from .aborts import AbortWorker
@@ -20,10 +21,12 @@ from .access.authorizer import Authorizer
 from .access.sasl import StoredUsers, Users
 from .apis.acls import AclApis
 from .apis.consumer_groups import ConsumerGroupApis
-from .apis.fetch import ConsumerApis
+from .apis.fetch import FetchApi
 from .apis.fetch_sessions import FetchSessions
 from .apis.groups import GroupApis
+from .apis.offsets import OffsetApis
 from .apis.produce import ProducerApis
+from .apis.storage import StorageApis
 from .apis.topics import AdminApis
 from .apis.transactions import TransactionApis
 from .apis.users import UserApis
@@ -38,11 +41,11 @@ from .memory import Pool, TailCache
 from .network.connection import Connection, Handler, Service
 from .network.messages import VERSIONS, snake_case
 from .partitions.cleaner import Cleaner
-from .partitions.log import ArchiveCursors
-from .partitions.partition import Partitions, Shared
+from .partitions.registry import Partitions
 from .partitions.retention import Retention
 from .principals import MappingRules
 from .repeating import repeat
+from .shared import Shared
 from .stats import Traffic
 
 log = logging.getLogger(__name__)
@@ -89,7 +92,8 @@ class Broker:
         self.traffic = Traffic()
         producers = ProducerApis(shared, self.partitions, producing, self.traffic)
         self.fetch_sessions = FetchSessions(runtime)
-        consumers = ConsumerApis(shared, self.partitions, self.fetch_sessions, sending, self.traffic)
+        fetches = FetchApi(shared, self.partitions, self.fetch_sessions, self.traffic)
+        logs = OffsetApis(shared, self.partitions), StorageApis(shared, self.partitions)
         self._stored_users = StoredUsers(namespace)
         access = AclApis(self.authorizer), UserApis(self._stored_users)
         groups = GroupApis(shared, self.coordinators), ConsumerGroupApis(shared, self.coordinators)
@@ -99,7 +103,7 @@ class Broker:
         self.service = Service(
             runtime,
             config,
-            _handlers(producers, consumers, AdminApis(shared, tasks), *coordinated, *access),
+            _handlers(producers, fetches, *logs, AdminApis(shared, tasks), *coordinated, *access),
             producers.produce,
             Pool(config.queued_max_request_bytes),
             producing,

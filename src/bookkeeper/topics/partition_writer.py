@@ -116,12 +116,6 @@ class PartitionWriter(_OwnedLog):
     def last_txid(self) -> int:
         return self._core.queue.txids.last
 
-    @property
-    def open_segment(self) -> tuple[SegmentMetadata, int]:
-        """The segment that is being written, and its size. Valid while records are being encoded."""
-        segment = self._core.open_segment
-        return segment.metadata, segment.size
-
     def allow_batches(self, allowed: bool) -> None:
         """Choose whether later segments may hold producers' batches as they came."""
         self._core.sender.store.holds_batches = allowed and self.keyed

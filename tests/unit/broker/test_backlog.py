@@ -7,12 +7,12 @@ import pytest
 from aiokafka.record.memory_records import MemoryRecords
 
 from bookkeeper import Compression, WritePolicy
-from bookkeeper.broker.encoding.batches import codec_of, compress
+from bookkeeper.broker.encoding.batches import compress
 from bookkeeper.broker.errors import Code
-from bookkeeper.broker.partitions.read_ahead import KEEP_SECONDS
 from bookkeeper.client.readable import read_spans
 from bookkeeper.errors import BookieUnavailableError
-from bookkeeper.streams.formats.kafka_batch import GZIP, LZ4, SNAPPY, ZSTD
+from bookkeeper.streams.formats.kafka_header import GZIP, LZ4, SNAPPY, ZSTD, codec_of
+from bookkeeper.topics.read_ahead import KEEP_SECONDS
 from tests.simulator.workloads.broker.client import KafkaRecord, encode_batch, encode_records
 
 from .rig import simulated

@@ -8,6 +8,7 @@ import pytest
 from bookkeeper import Codec, CompactionPolicy, StreamPolicy
 from bookkeeper.broker.errors import Code
 from bookkeeper.broker.partitions.appender import load_producers
+from bookkeeper.broker.partitions.offsets import stored_size
 from bookkeeper.client.store import Calls
 from bookkeeper.topics.configs import config_warnings
 from bookkeeper.topics.errors import InvalidTopicConfigError, OldBrokerError
@@ -50,7 +51,7 @@ async def test_values_then_tombstones_then_ledgers_go_without_further_writes(k):
     assert (await k.offset(-2), await k.offset(), cleaner(k).totals["deleted_ledgers"]) == (0, 6, 0)
     assert await offsets_after(k, 25) == [2, 5]
     assert [cleaner(k).totals[name] for name in ("removed_records", "deleted_ledgers")] == [4, 2]
-    assert 500 < await k.brokers.running["k1"].partitions.get("t", 0).size() < 1000
+    assert 500 < await stored_size(k.brokers.running["k1"].partitions.get("t", 0)) < 1000
 
 
 @cleaning

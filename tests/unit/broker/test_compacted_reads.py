@@ -8,10 +8,10 @@ import pytest
 from aiokafka.record.memory_records import MemoryRecords
 
 from bookkeeper import CompactionPolicy, MergingPolicy, StreamPolicy
-from bookkeeper.broker.partitions.log import Log
 from bookkeeper.errors import NoSuchLedgerError
 from bookkeeper.streams.compaction.compactor import Compactor
 from bookkeeper.streams.stream import Stream
+from bookkeeper.topics.partition_log import PartitionLog
 from tests.simulator.workloads.broker.client import KafkaClient, KafkaRecord, decode_batches
 
 from .rig import simulated
@@ -139,7 +139,7 @@ async def test_a_fetch_continues_in_the_ledger_that_replaced_the_one_it_was_read
         raise NoSuchLedgerError
 
     await write(k, "xaxbx")
-    monkeypatch.setattr(Log, "_open", overtaken)
+    monkeypatch.setattr(PartitionLog, "open_ledger", overtaken)
     assert list(decode_batches(await fetch_bytes(k))) == [1, 3, 4]
 
 

@@ -259,7 +259,7 @@ async def test_messages_with_many_elements_are_decoded_and_encoded_incrementally
 
 @simulated()
 async def test_a_response_has_a_limited_number_of_cached_batches(k, monkeypatch):
-    monkeypatch.setattr("bookkeeper.broker.apis.fetch.MAX_CACHED_BATCHES", 2)
+    monkeypatch.setattr("bookkeeper.broker.apis.fetch_collector.MAX_CACHED_BATCHES", 2)
     await k.create()
     for _ in range(3):
         await k.send(b"a")

@@ -8,7 +8,7 @@ from kafka.record import MemoryRecords
 from bookkeeper.broker.access.authorizer import Access
 from bookkeeper.broker.apis import fetch_sessions
 from bookkeeper.broker.errors import Code
-from bookkeeper.broker.partitions.partition import Partitions
+from bookkeeper.broker.partitions.registry import Partitions
 from bookkeeper.topics.transactions.blockages import find_blockages
 from tests.simulator.workloads.broker.client import decode_batches
 

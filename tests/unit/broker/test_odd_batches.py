@@ -8,7 +8,7 @@ import lz4.frame
 import pytest
 
 from bookkeeper.broker.encoding import batches, lz4_frames
-from bookkeeper.streams.formats.kafka_batch import LZ4
+from bookkeeper.streams.formats.kafka_header import LZ4
 from tests.simulator.workloads.broker.client import KafkaRecord, decode_batches, encode_batch, encode_records
 
 from .rig import batch_of, simulated

@@ -41,9 +41,7 @@ async def offsets_from(k, offset, **options):
 async def test_consumers_pass_a_gap_after_the_archive(k, tmp_path, monkeypatch, copied, segments, ends_in_gap):
     monkeypatch.setattr("bookkeeper.streams.names.windows.SHORT", 8)
     warnings = []
-    monkeypatch.setattr(
-        logging.getLogger("bookkeeper.topics.partition_reader"), "warning", lambda *a: warnings.append(a)
-    )
+    monkeypatch.setattr(logging.getLogger("bookkeeper.topics.partition_log"), "warning", lambda *a: warnings.append(a))
     await fill(k, segments)
     await offload(k.ns, "t/0", tmp_path, range(1, copied + 1))
     await expire_like_0_7(k.ns, "t/0", segments + ends_in_gap)

@@ -13,7 +13,7 @@ import pytest
 
 from bookkeeper import Compression, KeyedRecord, RetentionMode, RetentionPolicy, StreamPolicy, WritePolicy
 from bookkeeper.broker.errors import Code
-from bookkeeper.broker.partitions.log import Log
+from bookkeeper.broker.partitions.batch_reader import BatchReader
 from bookkeeper.streams.formats.keyed import Codec
 from bookkeeper.streams.retention.offloaded import Offloaded
 from bookkeeper.streams.settings import StreamSettings
@@ -582,13 +582,13 @@ async def test_partitions_and_coordinators_count_as_unwritable_while_their_write
 
 @simulated(tail_cache_bytes=500)
 async def test_a_fetch_reads_a_batch_that_left_the_cache_during_an_earlier_partitions_read(k, monkeypatch):
-    def evicting(*arguments, read=Log.read, **options):
+    def evicting(*arguments, read=BatchReader.read, **options):
         k.brokers.running["k1"].cache.put(object(), 0, 1, bytes(100))
         return read(*arguments, **options)
 
     await k.create(partitions=2)
     await k.send(b"a"), await k.send(b"b", partition=1)
-    monkeypatch.setattr(Log, "read", evicting)
+    monkeypatch.setattr(BatchReader, "read", evicting)
     wanted = [{"partition": n, "partition_max_bytes": 9999} for n in (0, 1)]
     [topic] = (await k.call("Fetch", topics=[{"topic": "t", "partitions": wanted}]))["responses"]
     assert [len(decode_batches(each["records"])) for each in topic["partitions"]] == [1, 1]

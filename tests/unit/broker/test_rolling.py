@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from bookkeeper import RetentionMode, RetentionPolicy, StreamPolicy, WritePolicy
-from bookkeeper.broker.partitions import partition
+from bookkeeper.broker.partitions import writer_manager
 from bookkeeper.streams.retention.policies import encode_policy
 from bookkeeper.topics.configs import STREAM_ROLL_AGE, configured_settings, effective_policy
 from bookkeeper.topics.rolling import with_rolling
@@ -47,12 +47,12 @@ def test_the_configurations_decide(configs, age, size):
 def test_a_native_age_stays_but_the_default_that_release_0_4_0_stored_does_not():
     assert rolling({}, WritePolicy()) == (2 * HOUR, GIB)
     assert rolling({"segment.bytes": 2000}, WritePolicy(roll_bytes=2000)) == (WEEK, 2000)
-    assert partition.POLICY_SECONDS < STREAM_ROLL_AGE == WritePolicy().roll_age
+    assert writer_manager.POLICY_SECONDS < STREAM_ROLL_AGE == WritePolicy().roll_age
 
 
 @simulated()
 async def test_a_default_topic_rolls_weekly_until_its_namespace_gets_a_retention(k, monkeypatch):
-    monkeypatch.setattr(partition, "POLICY_SECONDS", 5)
+    monkeypatch.setattr(writer_manager, "POLICY_SECONDS", 5)
     await k.create()
     await k.send(b"a")
     await asyncio.sleep(6)

@@ -6,12 +6,12 @@ import random
 import pytest
 
 from bookkeeper import Codec, CorruptEntryError, MergingPolicy, SequenceId
-from bookkeeper.broker.encoding.batches import codec_of, compress
+from bookkeeper.broker.encoding.batches import compress
 from bookkeeper.metadata.cluster_state.format_level import raise_format_level
 from bookkeeper.streams.formats import kafka_batch
 from bookkeeper.streams.formats.columns import KeyedSpans, decode_columns, split_keyed
 from bookkeeper.streams.formats.entry import decode_entry, encode_batch_entry, encode_entry, holds_batch
-from bookkeeper.streams.formats.kafka_batch import GZIP, LZ4, SNAPPY, ZSTD
+from bookkeeper.streams.formats.kafka_header import GZIP, LZ4, SNAPPY, ZSTD, codec_of
 from bookkeeper.streams.formats.keyed import encode_keyed
 from bookkeeper.streams.formats.records import CONTROL, encode_record
 from bookkeeper.streams.retention.policies import StreamPolicy

@@ -8,9 +8,9 @@ import pytest
 
 from bookkeeper.broker.network.connection import MAX_IN_FLIGHT
 from bookkeeper.broker.partitions import turns
-from bookkeeper.broker.partitions.log import Log
 from bookkeeper.runtime.concurrency import gather_bounded
 from bookkeeper.streams.named_segments import NamedSegments
+from bookkeeper.topics.partition_log import PartitionLog
 from tests.simulator.workloads.broker.client import produce_request, produce_result
 from tests.simulator.world.cluster import STORE
 
@@ -176,7 +176,7 @@ async def test_a_watch_result_from_before_an_append_is_not_taken_for_lost_record
 
 @simulated(tail_cache_bytes=0)
 async def test_a_segment_may_be_completed_while_a_fetch_reads_the_codec(k, monkeypatch):
-    reading, resume, load_codec = asyncio.Event(), asyncio.Event(), Log._load_codec
+    reading, resume, load_codec = asyncio.Event(), asyncio.Event(), PartitionLog._load_codec
 
     async def paused(self, segments):
         reading.set()
@@ -187,7 +187,7 @@ async def test_a_segment_may_be_completed_while_a_fetch_reads_the_codec(k, monke
     for _ in range(5):
         await k.send(b"a")
     await k.brokers.running["k1"].partitions.open["t", 0].log.refresh()
-    monkeypatch.setattr(Log, "_load_codec", paused)
+    monkeypatch.setattr(PartitionLog, "_load_codec", paused)
     fetch = asyncio.create_task(k.brokers.client(CLIENT).fetch("t", 0, 4))
     await reading.wait()
     await k.ns.recover("t/0", lock_timeout=60)

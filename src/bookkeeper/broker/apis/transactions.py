@@ -19,7 +19,8 @@ from ..errors import CloseConnection, Code, KafkaError, kafka_error
 from ..groups.coordinator import Coordinator, Coordinators
 from ..network.messages import Message, Request
 from ..network.pacing import gather_paced, paced
-from ..partitions.partition import Partitions, Shared
+from ..partitions.registry import Partitions
+from ..shared import Shared
 from .groups import MAX_GROUP_ID
 
 TRANSACTIONAL_ID = ResourceType.TRANSACTIONAL_ID

@@ -1,45 +1,40 @@
-"""Kafka's record batches (format 2): header, checksum, compression and validation. No I/O."""
+"""Validates the record batches of producers, and builds those for consumers. No I/O."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from io import BytesIO
-from struct import Struct
 from typing import Any
 
 import cramjam
-import google_crc32c
 import lz4.frame
 from isal import igzip
 
-from ...streams.formats import transcode
-from ...streams.formats.kafka_batch import CODEC_BITS, GZIP, LOG_APPEND_TIME, LZ4, SNAPPY, ZSTD, decompress_into
+from ...streams.formats import kafka_header, transcode
+from ...streams.formats.kafka_batch import decompress_into
+from ...streams.formats.kafka_header import (
+    CONTROL,
+    GZIP,
+    HEADER_SIZE,
+    LOG_APPEND_TIME,
+    LZ4,
+    MAX_OFFSETS,
+    SNAPPY,
+    TRANSACTIONAL,
+    ZSTD,
+    BatchFields,
+)
 from ...streams.formats.summary import BatchSummary
 from ...topics.admission import Admission, Clock, Fault, Violation
 from ..errors import Code, KafkaError
 from . import lz4_frames
-from .produced import MAGIC, UNCOUNTED, ProducedBatch
+from .produced import ProducedBatch
 
-PREFIX = Struct(">qii")
-"""Base offset, length of the rest after this field, and leader epoch. The checksum does not cover them."""
-
-_CHECKSUM = Struct(">bI")
-"""Magic and CRC-32C."""
-
-_FIELDS = Struct(">hiqqqhii")
-"""Attributes, last offset delta, base and maximum timestamp, producer id, epoch and sequence number, record count."""
-
-_FIELDS_AT = PREFIX.size + _CHECKSUM.size
-HEADER_SIZE = _FIELDS_AT + _FIELDS.size
-assert HEADER_SIZE == transcode.BATCH_HEADER
-
-_NEUTRAL_START = bytes(_FIELDS_AT - 4) + bytes.fromhex("42380d41")
-"""Stands in for a batch's bytes before `_FIELDS`. Its CRC-32C is 0, so it leaves that of the following bytes unchanged.
-The library takes no views, so the checksum would otherwise need a copy of the records."""
-
-_TRANSACTIONAL, _CONTROL = 0x10, 0x20
+_COMMIT_MARKER = bytes.fromhex("20 00 00 00 08 00000001 0c 000000000000 00")
+"""A control record: its length, attributes and two deltas; the key "commit"; a value of zeros; no headers."""
 
 _new = tuple.__new__
+"""Builds a named tuple much faster than a call of its class."""
 
 _CODES = {
     Fault.SIZE: Code.MESSAGE_TOO_LARGE,
@@ -61,10 +56,11 @@ class Decompressor:
         """Decompress the records of a batch. Raises `KafkaError` if they are malformed or exceed the limit."""
         if not GZIP <= codec <= ZSTD:
             raise KafkaError(Code.UNSUPPORTED_COMPRESSION_TYPE, f"unknown compression type {codec}")
-        self._buffer = buffer = self._buffer or memoryview(bytearray(self._limit))
+        if self._buffer is None:
+            self._buffer = memoryview(bytearray(self._limit))
         size = self._limit
         try:
-            size = decompress_into(codec, data, buffer)
+            size = decompress_into(codec, data, self._buffer)
         except OverflowError:
             raise KafkaError(
                 Code.MESSAGE_TOO_LARGE,
@@ -75,7 +71,7 @@ class Decompressor:
             raise KafkaError(Code.INVALID_RECORD, f"the batch cannot be decompressed: {error}") from None
         finally:
             self.output_bytes += size
-        return bytes(buffer[:size])
+        return bytes(self._buffer[:size])
 
 
 def check_batch(
@@ -85,35 +81,45 @@ def check_batch(
     agreed_time: Callable[[], tuple[int, int] | None],
     decompressor: Decompressor,
 ) -> None:
-    """Check one partition's batch of a Produce request, also against the topic's rules. Raises `KafkaError`."""
-    data, codec, size = batch.data, batch.codec, batch.size
-    if size > PREFIX.size and data[PREFIX.size] < MAGIC:
-        raise KafkaError(Code.UNSUPPORTED_FOR_MESSAGE_FORMAT, "only message format 2 (Kafka 0.11) is supported")
-    if not batch.is_complete:
-        raise KafkaError(Code.INVALID_RECORD, "the request must hold exactly one complete batch for each partition")
-    if violation := admission.check_size(size):  # before any work that grows with it
+    """Check one partition's batch of a Produce request, also against the topic's rules. Raises `KafkaError`.
+
+    This also decompresses the batch, and gives it the form in which consumers get it.
+    """
+    data = batch.data
+    if not kafka_header.is_one_batch(data) or kafka_header.has_older_format(data):
+        raise _framing_error(data)
+    violation = admission.check_size(len(data))  # before any work that grows with it
+    if violation:
         raise _refusal(violation)
-    if batch.checksum != google_crc32c.value(data[_FIELDS_AT:]):
+    if not kafka_header.has_valid_checksum(data):
         raise KafkaError(Code.CORRUPT_MESSAGE, "the checksum of the batch is wrong")
-    if batch.attributes & _CONTROL or not batch.has_valid_numbers():
+    if batch.attributes & CONTROL or not batch.has_valid_numbers():
         raise KafkaError(Code.INVALID_RECORD, "the header of the batch is invalid")
+
+    codec = batch.codec
     if codec:
-        batch.records, batch.start = decompressor.decompress(codec, memoryview(data)[HEADER_SIZE:]), 0
+        batch.records = decompressor.decompress(codec, memoryview(data)[HEADER_SIZE:])
+        batch.start = 0
         batch.size += len(batch.records)
     try:
-        summary = batch.summary = transcode.validate(batch.records, batch.start, batch.record_count, batch.base_time)
+        summary = transcode.validate(batch.records, batch.start, batch.record_count, batch.base_time)
     except ValueError as error:
         raise KafkaError(Code.INVALID_RECORD, f"the batch has a malformed record: {error}") from None
-    times = None if admission.replaces_times else (summary.min_time, summary.max_time)
-    totals = _new(BatchSummary, (size, summary.largest, times, summary.all_keyed))
-    if violation := admission.check(totals, (now_ms, now_ms)):
-        _reconsider(violation, admission, totals, agreed_time())
-    if times is None:
-        batch.append_time = batch.base_time = summary.first_time = summary.max_time = now_ms
-        batch.reported_time = now_ms
+    batch.summary = summary
+
+    uses_append_time = admission.replaces_times
+    time_range = None if uses_append_time else (summary.min_time, summary.max_time)
+    totals = _new(BatchSummary, (len(data), summary.largest, time_range, summary.all_keyed))
+    violation = admission.check(totals, (now_ms, now_ms))
+    if violation:
+        _raise_if_confirmed(violation, admission, totals, agreed_time())
+    if uses_append_time:
+        _set_append_time(batch, now_ms)
+
+    has_flags = batch.attributes != codec
     if not is_portable(codec, data):
         _rewrite(batch, compress(codec, batch.records))
-    elif times is None or batch.attributes != codec or batch.max_time != summary.max_time:
+    elif uses_append_time or has_flags or batch.max_time != summary.max_time:
         _rewrite(batch, data[HEADER_SIZE:])
 
 
@@ -122,13 +128,24 @@ def is_portable(codec: int, batch: bytes | memoryview) -> bool:
     return codec != LZ4 or lz4_frames.is_portable(memoryview(batch)[HEADER_SIZE:])
 
 
-def _reconsider(violation: Violation, admission: Admission, batch: BatchSummary, agreed: Clock | None) -> None:
-    """Raise the violation, but refuse timestamps only by the cluster's time, because producers drop a refused batch."""
+def _framing_error(data: bytes) -> KafkaError:
+    if kafka_header.has_older_format(data):
+        return KafkaError(Code.UNSUPPORTED_FOR_MESSAGE_FORMAT, "only message format 2 (Kafka 0.11) is supported")
+    return KafkaError(Code.INVALID_RECORD, "the request must hold exactly one complete batch for each partition")
+
+
+def _raise_if_confirmed(violation: Violation, admission: Admission, batch: BatchSummary, agreed: Clock | None) -> None:
+    """Raise the error for a violation of a topic's rules.
+
+    A timestamp is checked again, against the time on which the cluster's machines agree. This broker's own clock may
+    be wrong, and producers drop a refused batch.
+    """
     if violation.fault is not Fault.TIMESTAMP:
         raise _refusal(violation)
     if agreed is None:
         raise KafkaError(Code.NOT_ENOUGH_REPLICAS, "a timestamp is far from this broker's time, which is unconfirmed")
-    if confirmed := admission.check(batch, agreed):
+    confirmed = admission.check(batch, agreed)
+    if confirmed:
         raise _refusal(confirmed)
 
 
@@ -136,24 +153,38 @@ def _refusal(violation: Violation) -> KafkaError:
     return KafkaError(_CODES[violation.fault], violation.message)
 
 
-def _rewrite(batch: ProducedBatch, body: bytes) -> None:
-    """Give a batch this body, and the attributes and times that consumers get. They never see a transaction."""
-    batch.transactional_id = "" if batch.attributes & _TRANSACTIONAL else None
-    flags = batch.codec | (LOG_APPEND_TIME if batch.append_time >= 0 else 0)
-    times = batch.base_time, batch.summary.max_time
-    identity = batch.producer_id, batch.producer_epoch, batch.sequence, batch.record_count
-    batch.data = _assemble(0, 0, _FIELDS.pack(flags, batch.last_delta, *times, *identity), body)
-    if batch.start:
-        batch.records = batch.data
+def _set_append_time(batch: ProducedBatch, now_ms: int) -> None:
+    """Give all records of a batch the broker's time, as a topic with `LogAppendTime` asks."""
+    batch.append_time = now_ms
+    batch.reported_time = now_ms
+    batch.base_time = now_ms
+    batch.summary.first_time = now_ms
+    batch.summary.max_time = now_ms
 
 
-def with_offset(batch: bytes | memoryview, offset: int, epoch: int) -> bytes:
-    """Return a produced batch with its base offset and leader epoch set for consumers, still compressed."""
-    return PREFIX.pack(offset, len(batch) - UNCOUNTED, epoch) + memoryview(batch)[PREFIX.size :]
+def _rewrite(batch: ProducedBatch, records: bytes) -> None:
+    """Rebuild a batch around these records, with the attributes and times that consumers get.
 
-
-def codec_of(batch: bytes) -> int:
-    return batch[_FIELDS_AT + 1] & CODEC_BITS
+    Consumers never see a transaction, so that flag moves from the header to `transactional_id`.
+    """
+    if batch.attributes & TRANSACTIONAL:
+        batch.transactional_id = ""
+    attributes = batch.codec
+    if batch.append_time >= 0:
+        attributes |= LOG_APPEND_TIME
+    fields = BatchFields(
+        attributes,
+        batch.last_offset_delta,
+        batch.base_time,
+        batch.summary.max_time,
+        batch.producer_id,
+        batch.producer_epoch,
+        batch.sequence,
+        batch.record_count,
+    )
+    batch.data = kafka_header.assemble(fields, records, offset=0, epoch=0)
+    if not batch.codec:
+        batch.records = batch.data  # so that the original can be freed
 
 
 def build_batch(
@@ -161,35 +192,35 @@ def build_batch(
 ) -> bytes:
     """Return a batch of records that were read from a stream. It is compressed with `codec` if that shrinks it."""
     attributes = LOG_APPEND_TIME if append_time and records.same_time else 0
-    fields = records.span - 1, records.base_time, records.max_time, -1, -1, -1, records.count
-    if codec and len(compressed := compress(codec, records.out.getvalue()[HEADER_SIZE:])) < records.size:
-        return _assemble(offset, epoch, _FIELDS.pack(attributes | codec, *fields), compressed)
-    batch = BytesIO(records.out.getvalue())  # as their only owner, it changes the bytes in place
-    batch.write(_NEUTRAL_START + _FIELDS.pack(attributes, *fields))
-    checksum = _CHECKSUM.pack(MAGIC, google_crc32c.value(batch.getvalue()))
-    batch.seek(0)
-    batch.write(PREFIX.pack(offset, HEADER_SIZE + records.size - UNCOUNTED, epoch) + checksum)
-    return batch.getvalue()
-
-
-def extend_batch(batch: bytes, end: int) -> bytes:
-    """Return a batch that covers exactly the offsets up to `end`, which must lie beyond its last record."""
-    offset, _, epoch = PREFIX.unpack_from(batch)
-    attributes, last_delta, *others = _FIELDS.unpack_from(batch, _FIELDS_AT)
-    if end - offset - 1 == last_delta or end - offset > 1 << 31:
-        return batch
-    return _assemble(offset, epoch, _FIELDS.pack(attributes, end - offset - 1, *others), batch[HEADER_SIZE:])
+    fields = BatchFields(attributes, records.span - 1, records.base_time, records.max_time, record_count=records.count)
+    if codec:
+        compressed = compress(codec, records.out.getvalue()[HEADER_SIZE:])
+        if len(compressed) < records.size:
+            fields = fields._replace(attributes=attributes | codec)
+            return kafka_header.assemble(fields, compressed, offset=offset, epoch=epoch)
+    buffer = BytesIO(records.out.getvalue())  # as their only owner, it changes the bytes in place
+    return kafka_header.fill_in_header(buffer, fields, offset=offset, epoch=epoch)
 
 
 def empty_batch(offset: int, end: int, epoch: int) -> bytes:
     """Return a batch without records that covers the offsets from `offset` up to `end`, or as many as it can."""
-    return _assemble(offset, epoch, _FIELDS.pack(0, min(end - offset, 1 << 31) - 1, -1, -1, -1, -1, -1, 0), b"")
+    offset_count = min(end - offset, MAX_OFFSETS)
+    fields = BatchFields(attributes=0, last_offset_delta=offset_count - 1, base_time=-1, max_time=-1)
+    return kafka_header.assemble(fields, b"", offset=offset, epoch=epoch)
 
 
 def control_batch(offset: int, epoch: int) -> bytes:
     """Return a commit marker of no transaction. Consumers continue after it, and so pass the missing offsets before."""
-    fields = _FIELDS.pack(_TRANSACTIONAL | _CONTROL, 0, 0, 0, 0, 0, -1, 1)
-    return _assemble(offset, epoch, fields, bytes.fromhex("20 00 00 00 08 00000001 0c 000000000000 00"))
+    fields = BatchFields(
+        attributes=TRANSACTIONAL | CONTROL,
+        last_offset_delta=0,
+        base_time=0,
+        max_time=0,
+        producer_id=0,
+        producer_epoch=0,
+        record_count=1,
+    )
+    return kafka_header.assemble(fields, _COMMIT_MARKER, offset=offset, epoch=epoch)
 
 
 def compress(codec: int, records: bytes) -> bytes:
@@ -201,9 +232,6 @@ def compress(codec: int, records: bytes) -> bytes:
         return bytes(libraries.snappy.compress_raw(records))
     if codec == LZ4:  # Java's consumer refuses linked blocks
         return bytes(lz4.frame.compress(records, block_linked=False, store_size=False))
-    return bytes(libraries.zstd.compress(records, level=1)) if codec == ZSTD else records
-
-
-def _assemble(offset: int, epoch: int, fields: bytes, records: bytes) -> bytes:
-    checksum = _CHECKSUM.pack(MAGIC, google_crc32c.extend(google_crc32c.value(fields), records))
-    return b"".join((PREFIX.pack(offset, HEADER_SIZE + len(records) - UNCOUNTED, epoch), checksum, fields, records))
+    if codec == ZSTD:
+        return bytes(libraries.zstd.compress(records, level=1))
+    return records

@@ -4,14 +4,8 @@ from __future__ import annotations
 
 from typing import Final, final
 
-from librt.strings import read_i16_be, read_i32_be, read_i64_be
-
-from ...streams.formats.transcode import BATCH_HEADER, Summary
-
-MAGIC: Final = 2
-MAGIC_AT: Final = 16
-UNCOUNTED: Final = 12
-"""The bytes of a batch that its length field omits."""
+from ...streams.formats.kafka_header import CODEC_BITS, HEADER_SIZE, read_unchecked_fields
+from ...streams.formats.transcode import Summary
 
 _NO_RECORDS: Final = Summary()
 
@@ -24,7 +18,8 @@ class ProducedBatch:
     def __init__(self, data: bytes) -> None:
         self.data = data
         """The batch as consumers get it, except for its offset and leader epoch."""
-        self.records, self.start = data, BATCH_HEADER
+        self.records = data
+        self.start = HEADER_SIZE
         """`records[start:]` are the uncompressed records."""
         self.size = len(data)
         """The bytes that the batch holds in memory, including its decompressed copy."""
@@ -37,22 +32,21 @@ class ProducedBatch:
         """Set for a batch in a transaction. It is empty until the request's id is filled in."""
         self.is_oldest = False
         """Whether its producer is known to have no earlier batch outstanding."""
-        is_long = len(data) >= BATCH_HEADER
-        self.is_complete = is_long and int(read_i32_be(data, 8)) + UNCOUNTED == len(data)
-        """Whether the bytes are exactly one batch."""
-        known = is_long and data[MAGIC_AT] == MAGIC
-        self.checksum = int(read_i32_be(data, 17)) & 0xFFFFFFFF if known else -1
-        self.attributes = int(read_i16_be(data, 21)) if known else 0
-        self.codec = self.attributes & 7
-        self.last_delta = int(read_i32_be(data, 23)) if known else 0
-        self.base_time = int(read_i64_be(data, 27)) if known else 0
-        self.max_time = int(read_i64_be(data, 35)) if known else 0
-        self.producer_id = int(read_i64_be(data, 43)) if known else -1
+
+        fields = read_unchecked_fields(data)
+        self.attributes = fields.attributes
+        self.codec = fields.attributes & CODEC_BITS
+        self.last_offset_delta = fields.last_offset_delta
+        self.base_time = fields.base_time
+        self.max_time = fields.max_time
+        self.producer_id = fields.producer_id
         """Negative unless the producer is idempotent."""
-        self.producer_epoch = int(read_i16_be(data, 51)) if known else -1
-        self.sequence = int(read_i32_be(data, 53)) if known else -1
-        self.record_count = int(read_i32_be(data, 57)) if known else 0
+        self.producer_epoch = fields.producer_epoch
+        self.sequence = fields.sequence
+        self.record_count = fields.record_count
 
     def has_valid_numbers(self) -> bool:
-        is_numbered = self.producer_id < 0 or (self.producer_epoch >= 0 and self.sequence >= 0)
-        return is_numbered and self.record_count >= 1 and self.last_delta == self.record_count - 1
+        is_idempotent = self.producer_id >= 0
+        if is_idempotent and (self.producer_epoch < 0 or self.sequence < 0):
+            return False
+        return self.record_count >= 1 and self.last_offset_delta == self.record_count - 1

@@ -39,8 +39,9 @@ from ...topics.transactions.coordinator import TransactionCoordinator
 from ...topics.transactions.losses import load_log
 from ..errors import Code, KafkaError
 from ..partitions.outages import Outage
-from ..partitions.partition import UNWRITABLE_SECONDS, Shared
+from ..partitions.partition import UNWRITABLE_SECONDS
 from ..repeating import repeat
+from ..shared import Shared
 from .consumer_group import FIRST_EPOCH, ConsumerGroup
 from .group import Group
 

@@ -8,27 +8,26 @@ taken from it.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Sequence
 
 from ... import EndOfStreamError
-from ...runtime import Runtime
 from ...streams.dlsn import DLSN
 from ...streams.formats import kafka_batch
 from ...streams.formats.entry import encode_batch_entry
 from ...streams.formats.extents import WrittenExtents
+from ...streams.formats.kafka_header import with_offset
 from ...streams.formats.producers import BatchMarker
 from ...streams.formats.records import CONTROL, END_TXID, encode_record
 from ...streams.formats.transactions import TransactionKey, stamp_in_ledger
 from ...streams.formats.transcode import EntryBuilder, value_prefixes
+from ...streams.writing.accumulator import OpenSegment
 from ...topics.admission import cannot_store_keys
+from ...topics.partition_log import PartitionLog
 from ...topics.partition_writer import Entry, PartitionWriter
 from ...topics.transactions.stable import StableOffset
-from ..cluster.epochs import LeaderEpoch
-from ..encoding.batches import with_offset
 from ..encoding.produced import ProducedBatch
 from ..errors import Code, KafkaError, kafka_error
-from ..memory import TailCache
-from .log import Log
+from ..shared import Shared
 from .producers import ProducerTable
 
 ENTRY_BYTES = 256 << 10
@@ -76,8 +75,8 @@ class _Append:
         self.followers: tuple[Callable[[Exception | None], object], ...] = ()
         """Each gets the writer's failure, or None once this batch is durable."""
 
-    def encode(self, position: int, entry: int) -> Sequence[Entry]:
-        return self.appender.encode(self, position, entry)
+    def encode(self, segment: OpenSegment, position: int, entry: int) -> Sequence[Entry]:
+        return self.appender.encode(self, segment, position, entry)
 
     def settle(self, outcome: DLSN | Exception) -> None:
         self.appender.settle(self, outcome)
@@ -91,25 +90,24 @@ class Appender:
 
     def __init__(
         self,
-        runtime: Runtime,
+        shared: Shared,
         writer: PartitionWriter,
-        partition_log: Log,
-        table: ProducerTable,
-        cache: TailCache,
-        epoch: LeaderEpoch,
-        expiration_ms: int,
+        partition_log: PartitionLog,
         stable: StableOffset,
+        table: ProducerTable,
+        cache_key: Hashable,
     ) -> None:
         self.writer = writer
-        self._buggify = runtime.buggify
+        self._buggify = shared.runtime.buggify
         self._clock = writer.clock
         self._log = partition_log
         self._accepted, self._logged = table, table.copy()
-        self._cache = cache
+        self._cache = shared.cache
+        self._cache_key = cache_key
         self._stable = stable
         self.extents = WrittenExtents(stable.is_decided)
-        self._epoch = epoch
-        self._expiration_ms = expiration_ms
+        self._epoch = shared.cluster.leader_epoch
+        self._expiration_ms = shared.config.producer_id_expiration_ms
         self._next_offset = partition_log.end
         self._latest: _Append | None = None
         """The newest batch, while it is in flight."""
@@ -117,6 +115,10 @@ class Appender:
         self._bytes_to_snapshot = self._snapshot_entry = self._segment_epoch = 0
         self.written = (0, 0)
         """The number of the segment with the newest acknowledged batch, and its size in bytes up to that batch."""
+
+    @property
+    def has_stored_a_batch(self) -> bool:
+        return self.written != (0, 0)
 
     @property
     def producers(self) -> int:
@@ -200,7 +202,7 @@ class Appender:
         else:
             batch, start, end = append.batch, append.offset, append.offset + append.count
             if append.count == batch.record_count and self.writer.keyed:  # or the stored records differ from the batch
-                self._cache.put(self._log.key, start, end, with_offset(batch.data, start, append.epoch))
+                self._cache.put(self._cache_key, start, end, with_offset(batch.data, start, append.epoch))
             self.written = outcome.segment, append.segment_bytes
             self._stable.acknowledged(start, end)
             self._log.advance(end, outcome)
@@ -208,10 +210,11 @@ class Appender:
         for follower in append.followers:
             follower(self._failure)
 
-    def encode(self, append: _Append, position: int, entry: int) -> list[Entry]:
+    def encode(self, append: _Append, open_segment: OpenSegment, position: int, entry: int) -> list[Entry]:
         """Encode a batch as ledger entries, after a producer state snapshot if one is due or the segment is new."""
         batch, marker, entries = append.batch, append.marker, []
-        segment, append.segment_bytes = self.writer.open_segment
+        segment = open_segment.metadata
+        append.segment_bytes = open_segment.size
         assert segment.start_sequence_id in (-1, append.offset - position)
         if position == 0:
             self._segment_epoch = self._epoch.issued(segment.ledger_id)
@@ -277,7 +280,9 @@ def _kafka_failure(error: Exception) -> KafkaError:
     return kafka_error(error, Code.REQUEST_TIMED_OUT)
 
 
-async def load_producers(partition_log: Log, now_ms: int, forgotten: Callable[[bool], Awaitable[int]]) -> ProducerTable:
+async def load_producers(
+    partition_log: PartitionLog, now_ms: int, forgotten: Callable[[bool], Awaitable[int]]
+) -> ProducerTable:
     """Rebuild the state of a partition's idempotent producers.
 
     All segments must be completed. If no state is found, `forgotten(may_have_been_deleted)` is called to get the

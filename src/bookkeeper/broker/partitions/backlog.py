@@ -15,12 +15,13 @@ from ...client.entry import EntrySpan
 from ...streams.formats.blocks import decode_block
 from ...streams.formats.decoding import decode_stored
 from ...streams.formats.entry import holds_batch, open_entry, open_unconverted, producer_codec
-from ...streams.formats.kafka_batch import ZSTD, locate
+from ...streams.formats.kafka_batch import locate
+from ...streams.formats.kafka_header import HEADER_SIZE, ZSTD, with_offset
 from ...streams.formats.records import encode_record, encode_records
 from ...streams.formats.stored import StoredRecords
 from ...streams.formats.transcode import RecordsBuilder, has_record_sets
 from ...topics.partition_reader import SegmentRead
-from ..encoding.batches import HEADER_SIZE, build_batch, is_portable, with_offset
+from ..encoding.batches import build_batch, is_portable
 
 BATCH_BYTES = 128 << 10
 """A batch ends with the entry that takes it to this size, so that it is finished while it is in the CPU's cache."""
@@ -42,54 +43,72 @@ class ReadOptions(NamedTuple):
 
 
 class BatchCollector:
-    """Collects the records of one segment as Kafka batches, compressed with their producer's codec."""
+    """Collects the records of one read as Kafka batches, compressed with their producer's codec.
 
-    def __init__(self, read: SegmentRead, options: ReadOptions) -> None:
-        self.options = options
-        self.epoch = read.epoch
+    `is_first` says that the response has no batch yet, so that this read must yield at least a part of an entry.
+    """
+
+    def __init__(self, read: SegmentRead, options: ReadOptions, *, is_first: bool) -> None:
         self.full = False
         """Whether records of the last entry were left out."""
-        self.after_records = 0
+        self.records_end = 0
         """The offset after the last record of the finished batches."""
+        self.visibility = read.visibility
+        self._options = options
+        self._is_first = is_first
         self._segment = read.segment
+        self._epoch = read.epoch
         self._keyed = read.keyed
         self._stop = read.stop
-        self.visibility = read.visibility
-        self._bounds = tuple(bound - read.segment.sequence_id + 1 for bound in read.visibility.bounds)
+        self._hidden_positions = tuple(self._position_of(bound) for bound in read.visibility.bounds)
+
+        self._finished: list[bytes] = []
+        self._finished_bytes = 0
+        """Their size before compression, except for batches that are served as they were stored."""
+        self._stored_bytes = 0
+        self._decompressed_bytes = 0
+
+        self._base_offset = read.offset
+        """The first offset of the batch that is being built."""
         self._codec = 0
-        self._done: list[bytes] = []
-        self._done_bytes = self._stored_bytes = self._body_bytes = 0
-        self._base = read.offset
         self._buffer = BytesWriter()
-        self._is_stale = False
+        self._builder_is_stale = False
         """Whether the builder, which is then empty, was made for an earlier offset."""
-        self._records = self._new_builder()
+        self._builder = self._new_builder()
+
+    def _position_of(self, offset: int) -> int:
+        """Convert an offset to a position in the segment, which counts from 1."""
+        return offset - self._segment.sequence_id + 1
 
     def _new_builder(self) -> RecordsBuilder:
-        segment, self._is_stale = self._segment, False
-        position = self._base - segment.sequence_id + 1
-        sparse = segment.survivors is not None
-        return RecordsBuilder(self._keyed, position, segment.first_txid, sparse, self._buffer, self._bounds)
+        self._builder_is_stale = False
+        position = self._position_of(self._base_offset)
+        is_compacted = self._segment.survivors is not None
+        return RecordsBuilder(
+            self._keyed, position, self._segment.first_txid, is_compacted, self._buffer, self._hidden_positions
+        )
 
     @property
     def offset(self) -> int:
         """The offset of the next record to collect."""
-        return self._base + self._records.span
+        return self._base_offset + self._builder.span
 
     @property
     def size(self) -> int:
         """The bytes collected so far, before compression."""
-        return self._done_bytes + self._records.size
+        return self._finished_bytes + self._builder.size
 
     @property
     def stored_share(self) -> float:
         """The compression ratio of the entries collected so far: stored size over decompressed size, at most 1."""
-        return min(self._stored_bytes / self._body_bytes, 1.0) if self._body_bytes else 1.0
+        if not self._decompressed_bytes:
+            return 1.0
+        return min(self._stored_bytes / self._decompressed_bytes, 1.0)
 
-    def add_entries(self, entries: list[EntrySpan]) -> int:
-        """Collect the records of ledger entries for a Fetch response, up to its size limit. Return the number of
-        entries that were added completely. Raises `CorruptEntryError`."""
-        for count, entry in enumerate(entries):
+    def add(self, read: SegmentRead) -> int:
+        """Collect the records of a read, up to the size limit. Return the number of entries that were added
+        completely. Raises `CorruptEntryError`."""
+        for count, entry in enumerate(read.entries):
             try:
                 self._add_entry(entry)
             except ValueError as error:
@@ -97,83 +116,136 @@ class BatchCollector:
                 raise CorruptEntryError(f"{where}: {error}; run `bookkeeper stream verify`", 0) from None
             if self.full:
                 return count
-        return len(entries)
+        for count, records in enumerate(read.offloaded):
+            self._add_decoded(records)
+            if self.full:
+                return count
+        if read.skip_to is not None:
+            self._skip_to(read.skip_to)
+        return read.entry_count
 
     def _add_entry(self, entry: EntrySpan) -> None:
+        """Collect the records of one ledger entry, in the cheapest way that its format allows."""
+        segment = self._segment
         data = memoryview(entry.frame)[entry.start : entry.end]
-        if self._segment.holds_batches and holds_batch(data) and self._add_whole(data):
+        if segment.holds_batches and holds_batch(data) and self._add_whole(data):
             return
-        opened, codec = (open_entry(data), producer_codec(data)) if self._segment.enveloped else (data, 0)
-        body, end = (opened, len(opened)) if isinstance(opened, bytes) else (entry.frame, entry.end)
-        start = end - len(opened)
+
+        records: bytes | memoryview = data
+        codec = 0
+        if segment.enveloped:
+            records = open_entry(data)
+            codec = producer_codec(data)
         self._stored_bytes += len(data)
-        self._body_bytes += len(opened)
-        if self.options.append_time and self._segment.survivors is not None:
-            for _, stored in decode_block(decode_stored(self._segment, entry.copy())).by_entry():  # each has its time
-                if not self.full:
-                    body = b"".join(map(encode_record, stored.payloads, stored.txids, stored.positions))
-                    self._add(body, 0, len(body), codec)
-        elif has_record_sets(body, start, end):
-            self.add_records(decode_stored(self._segment, entry.copy()).users())
+        self._decompressed_bytes += len(records)
+
+        # The builder takes no views. A view is the last part of the entry, so pass that as a range of its frame.
+        if isinstance(records, bytes):
+            buffer = records
+            end = len(records)
         else:
-            self._add(body, start, end, codec)
+            buffer = entry.frame
+            end = entry.end
+        start = end - len(records)
+
+        is_compacted = segment.survivors is not None
+        if is_compacted and self._options.append_time:
+            self._add_original_entries(entry, codec)
+        elif has_record_sets(buffer, start, end):
+            self._add_decoded(decode_stored(segment, entry.copy()).users())
+        else:
+            self._add_encoded(buffer, start, end, codec)
+
+    def _add_original_entries(self, entry: EntrySpan, codec: int) -> None:
+        """Split an entry that compaction wrote into the entries that it came from, since each has its append time."""
+        block = decode_block(decode_stored(self._segment, entry.copy()))
+        for _, records in block.by_entry():
+            if self.full:
+                return
+            encoded = b"".join(map(encode_record, records.payloads, records.txids, records.positions))
+            self._add_encoded(encoded, 0, len(encoded), codec)
 
     def _add_whole(self, entry: memoryview) -> bool:
         """Serve a producer's batch as it is stored, or note that it does not fit. Return False to rebuild it."""
-        start, position, count = locate(stored := open_unconverted(entry))
-        first, size, options = self._segment.sequence_id + position, len(stored) - start, self.options
+        stored = open_unconverted(entry)
+        batch_start, records_before, record_count = locate(stored)
+        batch = memoryview(stored)[batch_start:]
+        first_offset = self._segment.sequence_id + records_before
+        end_offset = first_offset + record_count
+
         codec = producer_codec(entry)
-        batch = memoryview(stored)[start:]
-        is_readable = self._keyed and (options.zstd or codec != ZSTD) and is_portable(codec, batch)
-        if not is_readable or first != self.offset or self.visibility.hidden(first, first + count):
+        knows_codec = self._options.zstd or codec != ZSTD
+        is_readable = self._keyed and knows_codec and is_portable(codec, batch)
+        if not is_readable:
             return False
-        if first >= self._stop or self.size + size > options.max_bytes:
-            self.full = bool(self.size) or first >= self._stop
-            return self.full  # alone, it is cut to the limit
-        if self._records.span:
+        is_wanted_whole = first_offset == self.offset and not self.visibility.hidden(first_offset, end_offset)
+        if not is_wanted_whole:
+            return False
+
+        collected = self.size
+        fits = collected + len(batch) <= self._options.max_bytes
+        if first_offset >= self._stop:
+            self.full = True
+            return True
+        if not fits and self._is_first and not collected:
+            return False  # the response needs some records, so cut the batch to the limit
+        if not fits:
+            self.full = True
+            return True
+
+        if self._builder.span:
             self.finish()
-        self._done.append(with_offset(batch, first, self.epoch))
-        self._done_bytes += size
-        self._stored_bytes += size
-        self._body_bytes += size
-        self._base = self.after_records = first + count
-        self._is_stale = True
+        self._finished.append(with_offset(batch, first_offset, self._epoch))
+        self._finished_bytes += len(batch)
+        self._stored_bytes += len(batch)
+        self._decompressed_bytes += len(batch)
+        self._base_offset = end_offset
+        self.records_end = end_offset
+        self._builder_is_stale = True
         return True
 
-    def add_records(self, stored: StoredRecords) -> None:
-        if stored:
-            body = encode_records(stored.payloads, stored.txids, stored.positions[0])
-            self._add(body, 0, len(body))
+    def _add_decoded(self, records: StoredRecords) -> None:
+        if records:
+            encoded = encode_records(records.payloads, records.txids, records.positions[0])
+            self._add_encoded(encoded, 0, len(encoded))
 
-    def _add(self, body: bytes, start: int, end: int, codec: int = 0) -> None:
-        """Add an entry's records, `body[start:end]`, if they fit. Only the first entry may be added in part."""
-        if self._is_stale:
-            self._records = self._new_builder()
-        records, options = self._records, self.options
-        room = options.max_bytes - self._done_bytes - HEADER_SIZE
-        if (records.size + end - start > room and self.size) or self.offset >= self._stop:
+    def _add_encoded(self, buffer: bytes, start: int, end: int, codec: int = 0) -> None:
+        """Add an entry's records, `buffer[start:end]`, if they fit. Only the first entry may be added in part."""
+        if self._builder_is_stale:
+            self._builder = self._new_builder()
+        builder = self._builder
+        options = self._options
+        room = options.max_bytes - self._finished_bytes - HEADER_SIZE
+        fits = builder.size + end - start <= room
+        if self.offset >= self._stop or (not fits and self.size):
             self.full = True
             return
-        self.full = not records.add(body, start, end, room)
-        if codec and (codec != ZSTD or options.zstd):
+
+        self.full = not builder.add(buffer, start, end, room)
+        knows_codec = options.zstd or codec != ZSTD
+        if codec and knows_codec:
             self._codec = codec
-        if options.append_time or records.size >= BATCH_BYTES:  # a batch has only one append time
+        if options.append_time or builder.size >= BATCH_BYTES:  # a batch has only one append time
             self.finish()
 
-    def skip_to(self, offset: int) -> None:
+    def _skip_to(self, offset: int) -> None:
         """Move past offsets whose records are removed or hidden."""
         self.finish()
-        self._base = offset
-        self._records = self._new_builder()
+        self._base_offset = offset
+        self._builder = self._new_builder()
 
     def finish(self) -> list[bytes]:
         """End the current batch, and return all batches."""
-        if (records := self._records).count:
-            append_time = self.options.append_time
-            self._done.append(build_batch(records, self._base, self.epoch, append_time=append_time, codec=self._codec))
-            self.after_records = self._base + records.record_span
-            self._done_bytes += HEADER_SIZE + records.size
-        if records.span:
-            self._base, self._codec = self.offset, 0
-            self._records = self._new_builder()
-        return self._done
+        builder = self._builder
+        if builder.count:
+            batch = build_batch(
+                builder, self._base_offset, self._epoch, append_time=self._options.append_time, codec=self._codec
+            )
+            self._finished.append(batch)
+            self._finished_bytes += HEADER_SIZE + builder.size
+            self.records_end = self._base_offset + builder.record_span
+        if builder.span:
+            self._base_offset = self.offset
+            self._codec = 0
+            self._builder = self._new_builder()
+        return self._finished

@@ -16,7 +16,8 @@ from ...runtime.steps import one_by_one
 from ...topics.partition_maintenance import PartitionMaintenance
 from ...topics.topic import Topic
 from ..repeating import repeat
-from .partition import Partitions, Shared
+from ..shared import Shared
+from .registry import Partitions
 from .schedules import Schedule, Schedules
 
 log = logging.getLogger(__name__)

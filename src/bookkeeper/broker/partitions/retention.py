@@ -20,7 +20,8 @@ from ...topics.archive_checks import respond_to_checks
 from ...topics.partition_maintenance import PartitionMaintenance
 from ...topics.topic import Topic
 from ..repeating import repeat
-from .partition import Partitions, Shared
+from ..shared import Shared
+from .registry import Partitions
 from .schedules import Schedule, Schedules
 
 log = logging.getLogger(__name__)

@@ -3,7 +3,7 @@
 After the envelope (`entry`), whose uncompressed size is that of the batch's records, such an entry has:
 
     a control record    the records before the batch, the lowest txid, and the batch's marker or no payload
-    the batch           in Kafka's format 2, whose offset and leader epoch mean nothing
+    the batch           in Kafka's format 2 (`kafka_header`), whose offset and leader epoch mean nothing
 
 The libraries for this are loaded at the first such entry.
 """
@@ -12,25 +12,17 @@ from __future__ import annotations
 
 from functools import cache
 from itertools import count
-from struct import Struct
 from typing import Any, NamedTuple
 
 from ...runtime.heap import unfilled_buffer
 from ..errors import CorruptEntryError
+from .kafka_header import CODEC_BITS, GZIP, LOG_APPEND_TIME, LZ4, SNAPPY, ZSTD, read_fields
+from .kafka_header import HEADER_SIZE as BATCH_HEADER
 from .records import HEADER, HEADER_SIZE, decode_records, leading_control_size
 from .stored import StoredRecords
 
-BATCH_HEADER = 61
-"""The bytes of a Kafka batch before its records."""
-
 MAX_BYTES, MAX_RECORDS = 1 << 20, 1 << 14
 """The limits on a stored batch's uncompressed records. Converted, they take at most 1.5 MiB."""
-
-CODEC_BITS, LOG_APPEND_TIME = 0x07, 0x08
-GZIP, SNAPPY, LZ4, ZSTD = 1, 2, 3, 4
-
-_FIELDS = Struct(">21xh4xq22xi")
-"""A batch's attributes, base timestamp and record count."""
 
 _XERIAL_MAGIC, _XERIAL_HEADER_SIZE = b"\x82SNAPPY\0", 16
 _TINY_BLOCKS = 4096
@@ -41,7 +33,7 @@ def locate(stored: bytes | memoryview) -> tuple[int, int, int]:
     start = leading_control_size(stored)
     if not start or len(stored) < start + BATCH_HEADER:
         raise CorruptEntryError("the header of a Kafka batch is cut off", len(stored))
-    return start, HEADER.unpack_from(stored)[0] >> 16, _FIELDS.unpack_from(stored, start)[2]
+    return start, HEADER.unpack_from(stored)[0] >> 16, read_fields(stored, start).record_count
 
 
 class Batch(NamedTuple):
@@ -85,13 +77,13 @@ class Batch(NamedTuple):
 def open_batch(stored: memoryview, size: int) -> Batch:
     """Decompress a stored batch whose records have `size` bytes. Raises `CorruptEntryError`."""
     start, position, expected = locate(stored)
-    attributes, base_time, _ = _FIELDS.unpack_from(stored, start)
+    fields = read_fields(stored, start)
     try:
-        records = _records(attributes & CODEC_BITS, stored[start + BATCH_HEADER :], size)
+        records = _records(fields.attributes & CODEC_BITS, stored[start + BATCH_HEADER :], size)
     except (ValueError, OverflowError) as error:
         raise _damaged(error) from None
     marker, txid = bytes(stored[:start]) if start > HEADER_SIZE else b"", HEADER.unpack_from(stored)[1]
-    return Batch(marker, records, expected, position, txid, base_time, bool(attributes & LOG_APPEND_TIME))
+    return Batch(marker, records, expected, position, txid, fields.base_time, bool(fields.attributes & LOG_APPEND_TIME))
 
 
 @cache

@@ -16,15 +16,13 @@ from typing import Any, Final, final
 from librt.strings import BytesWriter, read_i32_be, read_i64_be, write_i32_be, write_i64_be, write_i64_le
 from mypy_extensions import i32, i64, u8
 
+from .kafka_header import HEADER_SIZE as BATCH_HEADER
 from .kinds import FIRST_CLOCK_TXID, FLAGS, LAST_CLOCK_TXID, SET
 
 MAX_TIMESTAMP: Final = 1 << 60
 """Of either sign. Differences of such timestamps fit a 63-bit varint."""
 
 ROW_PREFIX_BYTES: Final = 10
-
-BATCH_HEADER: Final = 61
-"""The bytes of a Kafka batch before its records."""
 
 _NO_TIMESTAMP: Final = -1
 _RECORD_HEADER: Final = 20

@@ -20,7 +20,8 @@ from ...errors import BackpressureError, IncorrectParameterError, StreamError
 from ..dlsn import DLSN
 from ..errors import EndOfStreamError, StreamClosedError, TxidOrderError
 from ..formats.records import END_TXID
-from .packing import EncodedRecords, Run
+from ..formats.segment import SegmentMetadata
+from .packing import EncodedEntry, EncodedRecords, Run
 
 BATCH_RECORDS = 4096
 BATCH_BYTES = 1 << 20
@@ -129,8 +130,26 @@ class Batch:
         return len(self.payloads)
 
 
-class EncodedBatch(EncodedRecords, Protocol):
-    """Encoded records in a writer's queue. Batches are settled in order, each exactly once."""
+class OpenSegment(Protocol):
+    """The segment that a batch is about to be written to."""
+
+    metadata: SegmentMetadata
+    size: int
+    """Its bytes so far."""
+
+
+class EncodedBatch(Protocol):
+    """Records in a writer's queue that the caller, such as the Kafka broker, encodes into ledger entries itself. This
+    lets it store a control record atomically with user records. Batches are settled in order, each exactly once."""
+
+    count: int
+    size: int
+    """Bytes held in memory."""
+    first_txid: int
+    last_txid: int
+
+    def encode(self, segment: OpenSegment, position: int, entry: int) -> Sequence[EncodedEntry]:
+        """Like `EncodedRecords.encode`, for this segment."""
 
     def settle(self, outcome: DLSN | Exception) -> None:
         """Receive the position of the last record once all are stored, or the writer's failure."""
@@ -140,9 +159,13 @@ class AwaitedBatch:
     """An `EncodedBatch` whose outcome goes to a future."""
 
     def __init__(self, records: EncodedRecords) -> None:
-        self.count, self.size, self.encode = records.count, records.size, records.encode
+        self._records = records
+        self.count, self.size = records.count, records.size
         self.first_txid, self.last_txid = records.first_txid, records.last_txid
         self.future: asyncio.Future[DLSN] = asyncio.get_running_loop().create_future()
+
+    def encode(self, segment: OpenSegment, position: int, entry: int) -> Sequence[EncodedEntry]:  # noqa: ARG002
+        return self._records.encode(position, entry)
 
     def settle(self, outcome: DLSN | Exception) -> None:
         if isinstance(outcome, Exception):

@@ -4,7 +4,7 @@ A segment is one ledger with one writer, and entries get their ids in the order 
 of a record is known when it is added, before anything is sent. Records are buffered in memory, and are encoded as one
 entry when together they exceed the write policy's `buffer_bytes`, when a record would make the entry too large for
 readers, and when the caller says so. Control records (internal ones, which readers skip) and the end-of-stream marker
-get entries of their own, unless the caller lays out the entries itself (`EncodedRecords`). A segment's label ends
+get entries of their own, unless the caller lays out the entries itself (`add_entries`). A segment's label ends
 its first entry, so it is stored atomically with the first records and moves none of them.
 
 A batch is split by a binary search on its cumulative sizes, so no Python code runs per record.
@@ -70,8 +70,7 @@ EncodedEntry = tuple[bytes, int, int]
 
 
 class EncodedRecords(Protocol):
-    """A batch of records that the caller, such as the Kafka broker, encodes into ledger entries itself. This lets it
-    store a control record atomically with user records."""
+    """A batch of records that the caller encodes into ledger entries itself."""
 
     count: int
     size: int
@@ -212,14 +211,21 @@ class EntryPacker:
 
     def add_encoded(self, records: EncodedRecords) -> list[Entry]:
         """Add caller-encoded records after any buffered ones. Return the entries to send."""
-        entries = self.seal() if self._payloads else []
-        for payload, count, slot in records.encode(self.sealed_records, self.next_entry):
+        entries = self.seal()
+        encoded = records.encode(self.sealed_records, self.next_entry)
+        return entries + self.add_entries(encoded, records.last_txid)
+
+    def add_entries(self, encoded: Sequence[EncodedEntry], last_txid: int) -> list[Entry]:
+        """Number entries that were encoded for the current position, and return them. No record may be buffered."""
+        assert not self._payloads
+        entries: list[Entry] = []
+        for payload, count, slot in encoded:
             if self.label:
                 entries += self._make_room(len(open_entry(payload)))
             if count:
                 self.last = _new(DLSN, (self._segment, self.next_entry, slot + count - 1))
             entries.append(self._numbered(payload, count))
-        self.last_txid = records.last_txid
+        self.last_txid = last_txid
         return entries
 
     def seal(self) -> list[Entry]:

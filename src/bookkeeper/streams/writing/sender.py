@@ -319,7 +319,11 @@ class Sender:
             self._observe(segment, payloads, txids[0])
         else:
             assert not self._reopen_timeout  # encoded records cannot be sent again from the middle
-            offset, entries, segment.lead_ms = 0, packer.add_encoded(batch), None
+            offset = 0
+            entries = packer.seal()
+            encoded = batch.encode(segment, packer.sealed_records, packer.next_entry)
+            entries += packer.add_entries(encoded, batch.last_txid)
+            segment.lead_ms = None
         assert self._queue.ready[0] is batch
         assert packer.last is not None
         self._queue.pop()

@@ -13,7 +13,7 @@ from contextlib import suppress
 
 from ...streams.formats.transactions import OFFSET_BITS, Transaction, TransactionKey, stamp
 from ...streams.reading.decisions import Decisions
-from ..partition_reader import PartitionReader
+from ..partition_log import PartitionLog
 from .aborts import Span, hide_records
 from .following import NoticeFollower
 
@@ -28,7 +28,7 @@ class StableOffset:
     """The offset below which a partition has no undecided record. Calls `on_change` when a decision raises it."""
 
     def __init__(
-        self, log: PartitionReader, notices: NoticeFollower, now: Callable[[], float], on_change: Callable[[], None]
+        self, log: PartitionLog, notices: NoticeFollower, now: Callable[[], float], on_change: Callable[[], None]
     ) -> None:
         self._log, self._notices, self._now, self._on_change = log, notices, now, on_change
         self.in_use = False

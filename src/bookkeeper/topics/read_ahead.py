@@ -12,11 +12,11 @@ import logging
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from typing import NamedTuple, Protocol
 
-from ...client.entry import EntrySpan
-from ...errors import BookKeeperError
-from ...runtime import Runtime, TaskScope, TimerHandle
-from ..memory import Pool
+from ..client.entry import EntrySpan
+from ..errors import BookKeeperError
+from ..runtime import Runtime, TaskScope, TimerHandle
 
 log = logging.getLogger(__name__)
 
@@ -40,6 +40,24 @@ EntryKey = tuple[int, int]
 """A ledger id and an entry id."""
 
 
+class MemoryPool(Protocol):
+    """The broker's memory for responses, in bytes."""
+
+    limit: int
+    used: int
+
+    def take(self, size: int) -> None: ...
+    def release(self, size: int) -> None: ...
+
+
+class ReadEnd(NamedTuple):
+    """The point at which an earlier read stopped."""
+
+    next_entry: int
+    is_recent: bool
+    """Whether it stopped recently enough to justify reading ahead."""
+
+
 @dataclass(slots=True)
 class _Chunk:
     """Consecutive prefetched ledger entries, with the number of bytes reserved for them in the memory pool."""
@@ -52,15 +70,13 @@ class _Chunk:
 class ReadAhead:
     """Remembers where one partition's reads ended, and reads and holds the entries that follow."""
 
-    def __init__(self, runtime: Runtime, name: str, pool: Pool) -> None:
+    def __init__(self, runtime: Runtime, name: str, pool: MemoryPool) -> None:
         self._runtime = runtime
         self._pool = pool
         self._tasks = TaskScope(runtime, f"read-ahead of {name}")
         self._chunks: dict[EntryKey, _Chunk] = {}
         self._reading: dict[EntryKey, asyncio.Task[None]] = {}
         self._ends: OrderedDict[tuple[int, int], tuple[int, float]] = OrderedDict()
-        self.stored_share = 1.0
-        """The stored bytes per decompressed byte in the last read, by which the next one is sized."""
 
     def note_end(self, ledger_id: int, offset: int, entry: int) -> None:
         """Remember where a read ended, so that a later fetch from Kafka offset `offset` can start at entry `entry`."""
@@ -68,17 +84,21 @@ class ReadAhead:
         if len(self._ends) > MAX_READ_ENDS:
             self._ends.popitem(last=False)
 
-    def find_end(self, ledger_id: int, offset: int) -> tuple[int, bool] | None:
-        """Look up an earlier read that stopped just before `offset`, or return None. The result is the entry id at
-        which to continue, and whether that read was recent enough to justify reading ahead."""
+    def find_end(self, ledger_id: int, offset: int) -> ReadEnd | None:
+        """Look up an earlier read that stopped just before `offset`, or return None."""
         end = self._ends.get((ledger_id, offset))
-        return None if end is None else (end[0], self._runtime.now() - end[1] < SEQUENTIAL_SECONDS)
+        if end is None:
+            return None
+        next_entry, ended_at = end
+        return ReadEnd(next_entry, is_recent=self._runtime.now() - ended_at < SEQUENTIAL_SECONDS)
 
-    def read_size(self, fetch_bytes: int) -> int:
-        """The bytes to read ahead of fetches of this size. Doubled while little is held: a request costs a bookie more
-        than the bytes that it sends."""
-        plenty = self._pool.used <= self._pool.limit * POOL_SHARE / 4
-        return min(int(FETCHES_AHEAD * (2 if plenty else 1) * fetch_bytes * self.stored_share), MAX_AHEAD_BYTES)
+    def read_size(self, bytes_per_fetch: int) -> int:
+        """Return how many bytes to read ahead of fetches of this size."""
+        size = FETCHES_AHEAD * bytes_per_fetch
+        has_plenty_of_memory = self._pool.used <= self._pool.limit * POOL_SHARE / 4
+        if has_plenty_of_memory:
+            size *= 2  # a request costs a bookie more than the bytes that it sends
+        return min(size, MAX_AHEAD_BYTES)
 
     async def close(self) -> None:
         await self._tasks.close()
@@ -92,11 +112,15 @@ class ReadAhead:
         return self._remove(key)
 
     def keep(self, key: EntryKey, entries: list[EntrySpan]) -> None:
-        """Cache entries of one response for a later fetch if there is room. `key` is that of the first."""
-        size = len(entries[0].frame) + ENTRY_OVERHEAD * len(entries) if entries else 0
-        if entries and key not in self._chunks and self._has_room(size):
+        """Cache entries of one bookie's response for a later fetch if there is room. `key` is that of the first."""
+        if not entries or key in self._chunks:
+            return
+        response_size = len(entries[0].frame)  # the entries point into it, and so keep all of it in memory
+        size = response_size + ENTRY_OVERHEAD * len(entries)
+        if self._has_room(size):
             self._pool.take(size)
-            self._chunks[key] = _Chunk(entries, size, self._runtime.call_later(KEEP_SECONDS, self._remove, key))
+            expiry = self._runtime.call_later(KEEP_SECONDS, self._remove, key)
+            self._chunks[key] = _Chunk(entries, size, expiry)
 
     def start(self, key: EntryKey, size: int, read: Callable[[], Awaitable[list[EntrySpan]]]) -> None:
         """Start prefetching entries at a (ledger id, entry id), unless already requested or memory is short."""
@@ -123,7 +147,8 @@ class ReadAhead:
         return not self._tasks.closed and self._pool.used + size <= self._pool.limit * POOL_SHARE
 
     def _remove(self, key: EntryKey) -> list[EntrySpan]:
-        if (chunk := self._chunks.pop(key, None)) is None:
+        chunk = self._chunks.pop(key, None)
+        if chunk is None:
             return []
         chunk.expiry.cancel()
         self._pool.release(chunk.size)

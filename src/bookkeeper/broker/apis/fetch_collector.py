@@ -1,0 +1,442 @@
+"""Collects the records of one Fetch request (spec broker §3.2, §3.6).
+
+A fetch runs in rounds. Each takes what the tail cache has for every partition, reads the rest from the bookies
+concurrently, and adds the results in the request's order. If the response then lacks `min_bytes`, the fetch waits for
+a partition to change. As in Kafka, only the first batch of the response may exceed a size limit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from functools import partial
+from itertools import compress
+
+from ...errors import BookKeeperError
+from ...streams.formats.kafka_header import ZSTD, codec_of
+from ...topics.acls import Operation
+from ..access.authorizer import TOPIC
+from ..encoding import wire
+from ..errors import Code, KafkaError, kafka_error
+from ..network.messages import Request
+from ..network.pacing import gather_paced, paced
+from ..partitions.appender import ENTRY_BYTES
+from ..partitions.backlog import ReadOptions
+from ..partitions.batch_reader import Batches
+from ..partitions.offsets import is_out_of_range
+from ..partitions.partition import Partition
+from ..partitions.registry import Partitions
+from ..shared import Shared
+from ..stats import Traffic
+from .fetch_sessions import Session, Slot
+
+log = logging.getLogger(__name__)
+
+READ_COMMITTED = 1
+CONCURRENT_READS = 16
+
+FIRST_VERSION_WITH_STORAGE_ERROR = 6
+FIRST_VERSION_WITH_ZSTD = 10
+FIRST_VERSION_WITH_MARKERS = 11
+"""kafka-go's reader, whose newest version is 10, would deliver a marker to its application as a record."""
+
+MIN_RESPONSE = 64 << 10
+"""While any memory for responses is free, a response may have this size."""
+
+MIN_READ = 1 << 20
+"""Partitions share a response evenly, but in parts no smaller than this."""
+
+MAX_CACHED_BATCHES = 16_384
+"""A response is full after this many, which bounds the time that tiny batches take."""
+
+OPEN_SECONDS = 2.0
+"""A fetch without records waits for a partition that was opened less than this ago, even beyond `max_wait_ms`."""
+
+SHORTEST_WAIT = 0.001
+"""The resolution of the event loop's timers."""
+
+
+class PartitionFetch:
+    """The progress of one partition in a Fetch request. It has either a `partition` or an `error`, or later both."""
+
+    __slots__ = ("batches", "error", "gap_start", "index", "offset", "partition", "read", "room", "topic_name")
+
+    def __init__(self, topic_name: str, wanted: wire.FetchPartition) -> None:
+        self.topic_name = topic_name
+        self.index: int = wanted["partition"]
+        self.offset: int = wanted["fetch_offset"]
+        """The next offset to collect."""
+        self.room: int = max(wanted["partition_max_bytes"], 1)
+        """The bytes that the partition may still add."""
+        self.partition: Partition | None = None
+        self.error: KafkaError | None = None
+        self.batches: list[bytes] = []
+        self.read: Batches | None = None
+        """Batches from the bookies that are not yet in the response."""
+        self.gap_start: int | None = None
+        """The requested offset, if the consumer gets no record from there to the end of the log."""
+
+
+class FetchCollector:
+    """Collects a Fetch response until it has `min_bytes`, a partition fails, or `max_wait_ms` have passed."""
+
+    def __init__(
+        self,
+        shared: Shared,
+        partitions: Partitions,
+        traffic: Traffic,
+        request: Request[wire.FetchRequest],
+        session: Session,
+    ) -> None:
+        self.fetches: dict[Slot, PartitionFetch] = {}
+        """The partitions that have changed since the session's last response, or were not idle then."""
+        self._partitions = partitions
+        self._traffic = traffic
+        self._session = session
+        self._cluster = shared.cluster
+        self._cache = shared.cache
+        self._pool = shared.responses
+        self._now = shared.runtime.now
+        self._access = request.access
+        self._version = request.version
+        self._read_committed = request.body["isolation_level"] == READ_COMMITTED
+
+        self._min_bytes = request.body["min_bytes"]
+        """Drops to 0 once the response should not wait for more, because available records did not fit."""
+        self._room = max(min(request.body["max_bytes"], shared.config.fetch_max_bytes), 1)
+        """The bytes that the response may still add."""
+        self._size = 0
+        """The bytes in the response."""
+        self._reserved = 0
+        """The bytes set aside for this round's reads from the bookies."""
+        self._cached_batches = 0
+        self._first_needs_read = False
+        """Whether the response is empty, and its first partition with records must read them from the bookies. Later
+        partitions then wait, because only the first batch may exceed the limits."""
+
+        self._has_failed = False
+        self._has_expired = False
+        self._timer: asyncio.TimerHandle | None = None
+
+    async def run(self, max_wait: float) -> None:
+        """Collect records into `fetches`, for up to `max_wait` seconds."""
+        wake = self._session.wake
+        deadline = self._now() + max_wait
+        may_shorten_wait = max_wait > 0
+        self._expire_in(max_wait)
+        try:
+            while True:
+                wake.clear()
+                await self._open_changed()
+                await self._collect()
+                if self._is_complete():
+                    extra_wait = self._time_for_opening_partitions()
+                    if extra_wait < SHORTEST_WAIT:
+                        break
+                    self._expire_in(extra_wait)
+                elif may_shorten_wait and self._fetches_in_gaps():
+                    # A client may ask for missing offsets again and again, so it waits for a record. It waits only
+                    # half the time, because kafka-go does not pass a gap after its deadline.
+                    self._expire_in((deadline - self._now()) / 2)
+                    may_shorten_wait = False
+                if not self._pool.free:
+                    self._pool.notify(wake.set)
+                await wake.wait()
+            in_gaps = self._fetches_in_gaps()
+            if in_gaps:
+                await gather_paced(self._cover_gap, in_gaps, CONCURRENT_READS)
+        finally:
+            assert self._timer is not None
+            self._timer.cancel()
+            self._pool.forget(wake.set)
+            self._pool.release(self._size + self._reserved)
+
+    def requeue(self) -> None:
+        """Let the session's next fetch examine the partitions that are not idle. Those that got records come last."""
+        changed = self._session.changed
+        served = []
+        for slot, fetch in self.fetches.items():
+            if fetch.batches:
+                served.append(slot)
+                changed.pop(slot, None)
+                continue
+            partition = fetch.partition
+            if partition is None or "error_code" in slot.result:
+                changed[slot] = None
+                continue
+            is_caught_up = slot.wanted["fetch_offset"] == self._readable_end(partition)
+            if not is_caught_up:
+                changed[slot] = None
+        for slot in served:
+            changed[slot] = None
+
+    # --- when to respond ---
+
+    def _is_complete(self) -> bool:
+        return self._has_failed or self._has_expired or self._size >= self._min_bytes or self._room <= 0
+
+    def _time_for_opening_partitions(self) -> float:
+        """Return how much longer an empty response should wait for partitions that were only just opened."""
+        if self._size:
+            return 0.0
+        wait = 0.0
+        for fetch in self.fetches.values():
+            partition = fetch.partition
+            if partition is None or partition.stopped is not None:
+                continue
+            if not partition.is_readable(read_committed=self._read_committed):
+                wait = max(wait, partition.opened_at + OPEN_SECONDS - self._now())
+        return wait
+
+    def _expire_in(self, seconds: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = asyncio.get_running_loop().call_later(seconds, self._expire)
+
+    def _expire(self) -> None:
+        self._has_expired = True
+        self._session.wake.set()
+
+    # --- which partitions ---
+
+    async def _open_changed(self) -> None:
+        """Add the session's partitions that may have news to `fetches`, and watch them for further changes."""
+        cluster = self._cluster
+        conditions = self._access.version, self._read_committed, cluster.epoch
+        self._session.review(conditions, self._now())
+        await paced(self._watch, self._session.take_changed())
+
+    def _watch(self, slot: Slot) -> None:
+        fetch = self.fetches.get(slot)
+        if fetch is None:
+            fetch = self._open(slot)
+            self.fetches[slot] = fetch
+        slot.watch(fetch.partition)
+
+    def _open(self, slot: Slot) -> PartitionFetch:
+        """Look up a requested partition, and check that the client may read it here."""
+        name = slot.topic if isinstance(slot.topic, str) else self._cluster.names.get(slot.topic.hex())
+        fetch = PartitionFetch(name or "", slot.wanted)
+        try:
+            if name is None:
+                raise KafkaError(Code.UNKNOWN_TOPIC_ID)
+            self._access.check(Operation.READ, TOPIC, name)
+            fetch.partition = self._partitions.get(name, fetch.index, slot.wanted["current_leader_epoch"])
+        except KafkaError as error:
+            self._fail(fetch, error.with_traceback(None))
+        return fetch
+
+    # --- one round ---
+
+    async def _collect(self) -> None:
+        """Add the records that are available now: first from the tail cache, then from the bookies."""
+        fetches = list(self.fetches.values())
+        self._first_needs_read = False
+        needs_read = await paced(self._add_cached, fetches)
+        to_read = list(compress(fetches, needs_read))
+        while to_read:
+            share = max(self._room // len(to_read), MIN_READ)
+            await gather_paced(partial(self._read, share), to_read, CONCURRENT_READS)
+            self._first_needs_read = False
+            needs_read = await paced(self._add_read_or_cached, fetches)
+            # A partition that waited for the first one's read may find that its batches have left the cache.
+            already_read = set(to_read)
+            to_read = [each for each in compress(fetches, needs_read) if each not in already_read]
+            fetches = to_read
+
+    def _add_cached(self, fetch: PartitionFetch) -> bool:
+        """Add a partition's cached batches to the response. Return whether it needs a read from the bookies."""
+        partition = fetch.partition
+        if partition is None or fetch.error is not None:
+            return False
+        if partition.stopped is not None:
+            self._fail(fetch, partition.stopped)
+            return False
+        records = partition.log
+        if fetch.offset == records.end or not records.loaded:
+            return False
+        if fetch.offset < records.start:
+            self._fail_as_deleted(fetch, partition)
+            return False
+        if fetch.offset > records.end:
+            return True  # to check whether the offset is out of range
+
+        end = self._readable_end(partition)
+        while fetch.offset < end:
+            limit = self._limit(fetch)
+            if limit <= 0:
+                break
+            cached = self._cached_batch(partition, fetch.offset)
+            if cached is None:
+                self._first_needs_read = not self._size
+                return True
+            if self._first_needs_read:
+                break
+            batch, next_offset = cached
+            size = len(batch)
+            exceeds_memory_share = size > limit and bool(fetch.batches)
+            if exceeds_memory_share or not self._fits(fetch, size):
+                self._min_bytes = 0
+                break
+            self._add(fetch, [batch], size, next_offset)
+            self._traffic.cached_bytes_out += size
+            self._cached_batches += 1
+            if self._cached_batches == MAX_CACHED_BATCHES:
+                self._room = 0
+        return False
+
+    def _cached_batch(self, partition: Partition, offset: int) -> tuple[bytes, int] | None:
+        """Return the cached batch at an offset and the offset after it, if this consumer may get it unchanged."""
+        cached = self._cache.get(partition.cache_key, offset)
+        if cached is None or not partition.log.is_as_written(offset):
+            return None
+        may_be_aborted = self._read_committed and offset < partition.stable.committed_from
+        if may_be_aborted:
+            return None
+        if self._version < FIRST_VERSION_WITH_ZSTD and codec_of(cached[0]) == ZSTD:
+            return None
+        return cached
+
+    async def _read(self, max_bytes: int, fetch: PartitionFetch) -> None:
+        """Read up to `max_bytes` of a partition from the bookies into `fetch.read`, or fail the partition."""
+        partition = fetch.partition
+        assert partition is not None
+        try:
+            if fetch.offset > partition.log.end:
+                if await is_out_of_range(partition, fetch.offset):
+                    self._fail(fetch, KafkaError(Code.OFFSET_OUT_OF_RANGE))
+                return
+            limit = min(self._limit(fetch), max_bytes)
+            if limit > 0 and fetch.offset < self._readable_end(partition):
+                fetch.read = await self._read_bookies(partition, fetch.offset, limit)
+        except BookKeeperError as error:
+            await self._fail_read(fetch, partition, error)
+
+    async def _read_bookies(self, partition: Partition, offset: int, limit: int) -> Batches:
+        """Read batches. Their memory is reserved beforehand, and stays so until `_add_read` takes them."""
+        options = ReadOptions(
+            max_bytes=limit,
+            append_time=partition.topic.configs.get("message.timestamp.type") == "LogAppendTime",
+            zstd=self._version >= FIRST_VERSION_WITH_ZSTD,
+            stable=partition.stable.offset if self._read_committed else None,
+            markers=self._version >= FIRST_VERSION_WITH_MARKERS,
+        )
+        self._pool.take(ENTRY_BYTES)  # a read ends with a whole entry, so it can exceed its limit by that much
+        self._reserve(limit)
+        try:
+            with partition.reads.request():
+                read = await partition.reader.read(offset, options)
+            self._reserve(sum(map(len, read.batches)))
+            return read
+        finally:
+            self._pool.release(ENTRY_BYTES)
+            self._unreserve(limit)
+
+    def _add_read_or_cached(self, fetch: PartitionFetch) -> bool:
+        """Add a partition's batches after this round's reads. Return whether it still needs a read."""
+        if fetch.read is not None:
+            self._add_read(fetch)
+            return False
+        needs_read = self._add_cached(fetch)
+        self._first_needs_read = False  # later partitions need not wait for it again
+        return needs_read and not fetch.batches
+
+    def _add_read(self, fetch: PartitionFetch) -> None:
+        """Move the batches in `fetch.read` to the response, or drop them if they no longer fit."""
+        assert fetch.read is not None
+        assert fetch.partition is not None
+        batches, next_offset = fetch.read
+        fetch.read = None
+        size = sum(map(len, batches))
+        self._unreserve(size)
+        if not batches and fetch.gap_start is None:
+            fetch.gap_start = fetch.offset
+        if self._fits(fetch, size):
+            self._add(fetch, batches, size, next_offset)
+        has_more_records = fetch.offset < self._readable_end(fetch.partition)
+        if has_more_records:
+            self._min_bytes = 0
+
+    # --- logs that end with missing offsets ---
+
+    def _fetches_in_gaps(self) -> list[PartitionFetch]:
+        """Return the partitions in which the consumer has only missing offsets left, and would get nothing."""
+        return [
+            each
+            for each in self.fetches.values()
+            if each.gap_start is not None and not each.batches and each.error is None
+        ]
+
+    async def _cover_gap(self, fetch: PartitionFetch) -> None:
+        """Add a batch without records for the application, which moves the consumer to the end of the log."""
+        partition = fetch.partition
+        assert partition is not None
+        assert fetch.gap_start is not None
+        if self._limit(fetch) <= 0:
+            return
+        try:
+            batch = await partition.reader.cover_gap(fetch.gap_start, fetch.offset)
+        except BookKeeperError as error:
+            await self._fail_read(fetch, partition, error)
+            return
+        if self._fits(fetch, len(batch)):
+            self._add(fetch, [batch], len(batch), fetch.offset)
+
+    # --- sizes ---
+
+    def _readable_end(self, partition: Partition) -> int:
+        return partition.stable.offset if self._read_committed else partition.log.end
+
+    def _limit(self, fetch: PartitionFetch) -> int:
+        """Return how many bytes a partition may add to the response, by the client's limits and the free memory."""
+        free = self._pool.free
+        if not free:
+            return 0
+        memory_share = (free - self._size) // 2  # so the response gets half of what was free, in case its client stalls
+        if not self._size:
+            memory_share = max(memory_share, MIN_RESPONSE)
+        return min(fetch.room, self._room - self._reserved, memory_share)
+
+    def _fits(self, fetch: PartitionFetch, size: int) -> bool:
+        """Return whether the client's limits allow so many more bytes. They do not apply to an empty response."""
+        return not self._size or (size <= fetch.room and size <= self._room)
+
+    def _add(self, fetch: PartitionFetch, batches: list[bytes], size: int, next_offset: int) -> None:
+        fetch.batches += batches
+        fetch.offset = next_offset
+        fetch.room -= size
+        self._room -= size
+        self._size += size
+        self._pool.take(size)
+
+    def _reserve(self, size: int) -> None:
+        self._reserved += size
+        self._pool.take(size)
+
+    def _unreserve(self, size: int) -> None:
+        self._reserved -= size
+        self._pool.release(size)
+
+    # --- errors ---
+
+    def _fail(self, fetch: PartitionFetch, error: KafkaError) -> None:
+        fetch.error = error
+        self._has_failed = True
+
+    def _fail_as_deleted(self, fetch: PartitionFetch, partition: Partition) -> None:
+        partition.report_missed(fetch.offset)
+        self._fail(fetch, KafkaError(Code.OFFSET_OUT_OF_RANGE))
+
+    async def _fail_read(self, fetch: PartitionFetch, partition: Partition, error: BookKeeperError) -> None:
+        """Fail a partition after a read error: as out of range if its records are gone, else with a retriable code."""
+        with suppress(BookKeeperError):
+            await partition.log.refresh()
+        if fetch.offset < partition.log.start:  # retention has deleted the segment meanwhile
+            self._fail_as_deleted(fetch, partition)
+            return
+        if partition.stopped is None:
+            log.warning("cannot read %s at offset %d: %s", partition.log.name, fetch.offset, error)
+        knows_storage_error = self._version >= FIRST_VERSION_WITH_STORAGE_ERROR
+        code = Code.KAFKA_STORAGE_ERROR if knows_storage_error else Code.NOT_LEADER_OR_FOLLOWER
+        self._fail(fetch, kafka_error(error, code))

@@ -1,0 +1,178 @@
+"""Reads a partition's records as Kafka batches, for fetches that miss the tail cache (spec broker §3.2).
+
+Each step reads stored entries of one segment, and converts them. A response takes further steps if a segment ends, or
+if compression leaves room.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import NamedTuple
+
+from ...errors import BookKeeperError
+from ...streams.formats.kafka_header import extend_batch
+from ...topics.partition_log import PartitionLog
+from ...topics.partition_reader import PartitionReader
+from ..encoding.batches import control_batch, empty_batch
+from ..shared import Shared
+from .backlog import BatchCollector, ReadOptions
+
+FILL_SECONDS = 0.25
+"""After this time, a read that has records takes no further step."""
+
+RATIO_MARGIN = 0.8
+"""A step expects this share of the previous one's compression ratio. One that does not fit is wasted."""
+
+
+class Batches(NamedTuple):
+    """Encoded record batches, and the offset at which their consumer continues."""
+
+    batches: list[bytes]
+    next_offset: int
+
+
+class _Step(NamedTuple):
+    """The result of reading and converting once."""
+
+    batches: list[bytes]
+    size: int
+    uncompressed_size: int
+    next_offset: int
+    records_end: int
+    """The offset after the last record in `batches`, or 0 if there is none."""
+    is_full: bool
+    """Whether records were read that did not fit."""
+    is_sequential: bool
+    """Whether it continued a recent read, so that the next entries are being read ahead."""
+
+
+class BatchReader:
+    """Builds the record batches of one partition from its stored entries."""
+
+    def __init__(self, shared: Shared, log: PartitionLog) -> None:
+        self._log = log
+        self._reader = PartitionReader(shared.runtime, log, shared.archives, shared.responses)
+        self._now = shared.runtime.now
+        self._stored_share = 1.0
+        """The stored bytes per uncompressed byte in the last step, by which the next one is sized."""
+
+    async def close(self) -> None:
+        await self._reader.close()
+
+    async def read(self, offset: int, options: ReadOptions) -> Batches:
+        """Read from `offset`, which must be below the high watermark. Raises the errors of a stream reader.
+
+        The result exceeds the size limit only if it is a single record. Without `options.markers`, it is empty if no
+        record follows `offset`; see `cover_gap`.
+        """
+        found: list[bytes] = []
+        room = options.max_bytes
+        step_bytes = options.max_bytes
+        records_end = offset
+        is_at_end = False
+        deadline = self._now() + FILL_SECONDS
+        while True:
+            try:
+                step = await self._step(offset, options._replace(max_bytes=step_bytes), is_first=not found)
+            except BookKeeperError:
+                if not found:
+                    raise
+                break  # the next read reports it
+            if found and step.batches and step.size > room:
+                break
+            found += step.batches
+            room -= step.size
+            offset = step.next_offset
+            records_end = max(records_end, step.records_end)
+
+            is_at_end = offset >= (self._log.end if options.stable is None else options.stable)
+            if is_at_end:
+                break
+            step_bytes = min(int(room * _expected_compression(step)), options.max_bytes)
+            has_room = step_bytes >= options.max_bytes // 2 and self._now() < deadline
+            if found and not await self._is_worth_another_step(step, has_room):
+                break
+            await asyncio.sleep(0)  # there may be thousands of segments without records
+
+        log_ends_with_gap = is_at_end and records_end < offset
+        if log_ends_with_gap and options.markers:
+            return await self._end_with_marker(found, records_end=records_end, log_end=offset, room=room)
+        return Batches(_covering(found, offset), offset)
+
+    async def _step(self, offset: int, options: ReadOptions, *, is_first: bool) -> _Step:
+        """Read entries from an offset on, and convert those that fit. `is_first` means that the response is empty."""
+        stored_bytes = int(options.max_bytes * self._stored_share)
+        read = await self._reader.read(offset, stored_bytes, options.stable)
+        used_entries = 0
+        next_offset = offset
+        try:
+            collector = BatchCollector(read, options, is_first=is_first)
+            used_entries = collector.add(read)
+            next_offset = collector.offset
+        finally:
+            await self._reader.finish(read, used_entries=used_entries, next_offset=next_offset)
+
+        if read.entry_count:
+            self._stored_share = collector.stored_share
+        next_is_aborted = not read.visibility.shows(next_offset)  # the next read skips those, however many they are
+        if read.is_sequential and not next_is_aborted:
+            self._reader.read_ahead(read, int(options.max_bytes * self._stored_share))
+
+        batches = collector.finish()
+        return _Step(
+            batches=batches,
+            size=sum(map(len, batches)),
+            uncompressed_size=collector.size,
+            next_offset=next_offset,
+            records_end=collector.records_end,
+            is_full=collector.full,
+            is_sequential=read.is_sequential,
+        )
+
+    async def _is_worth_another_step(self, step: _Step, has_room: bool) -> bool:
+        """Return whether a response that has records should be filled further."""
+        if step.is_full and not step.batches:
+            return False
+        if has_room and _expected_compression(step) > 1:
+            return True
+        if has_room and step.is_sequential and not step.is_full:
+            return True
+        next_segment = await self._log.completed_segment_at(step.next_offset)
+        if next_segment is None:
+            return False
+        return has_room or not next_segment.stored_records  # one without records needs no room
+
+    async def _end_with_marker(self, batches: list[bytes], *, records_end: int, log_end: int, room: int) -> Batches:
+        """Add a commit marker at the last of the missing offsets that end the log.
+
+        librdkafka and KafkaJS move their position only for a record, so they would otherwise never reach the end.
+        """
+        marker_offset = log_end - 1
+        marker = control_batch(marker_offset, await self._log.epoch_at(marker_offset))
+        if batches and len(marker) > room:  # the next read returns the marker
+            return Batches(_covering(batches, records_end), records_end)
+        return Batches([*_covering(batches, marker_offset), marker], log_end)
+
+    async def cover_gap(self, offset: int, end: int) -> bytes:
+        """Return a batch that moves a consumer from `offset` to `end`, over the missing records that end the log.
+
+        It holds a marker before `offset`, which clients skip as they do in any batch that starts too early. A batch
+        without records makes kafka-go continue at offset 1, so it serves only at offset 0.
+        """
+        epoch = await self._log.epoch_at(end - 1)
+        if offset == 0:
+            return empty_batch(offset, end, epoch)
+        return extend_batch(control_batch(offset - 1, epoch), end)
+
+
+def _expected_compression(step: _Step) -> float:
+    """Return the compression ratio that the step after this one can count on, which is at least 1."""
+    ratio = step.uncompressed_size / max(step.size, 1)
+    return max(RATIO_MARGIN * ratio, 1)
+
+
+def _covering(batches: list[bytes], end: int) -> list[bytes]:
+    """Extend the last batch over the removed offsets up to `end`. Some clients cannot pass a batch without records."""
+    if not batches:
+        return batches
+    return [*batches[:-1], extend_batch(batches[-1], end)]

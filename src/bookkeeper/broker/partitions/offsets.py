@@ -1,0 +1,76 @@
+"""Queries for the offsets and the size of a partition (spec broker §3.2, §3.3).
+
+They raise `KafkaError` if the partition is not ready, and the errors of reading its stream.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from .partition import Partition
+
+
+class TimedOffset(NamedTuple):
+    offset: int
+    timestamp: int = -1
+
+
+async def high_watermark(partition: Partition) -> int:
+    """Return the partition's current high watermark."""
+    others_may_write = partition.appender is None
+    if others_may_write and partition.log.loaded:
+        await partition.log.refresh()
+    await partition.ready()
+    return partition.log.end
+
+
+async def is_out_of_range(partition: Partition, offset: int) -> bool:
+    """Return whether an offset is certainly past the end. A wrong True makes consumers skip or repeat records."""
+    if partition.appender is not None:
+        await partition.appender.writer.confirm_ownership()  # or another leader may have appended records
+        return offset > partition.log.end
+    if not partition.end_is_known:
+        return False
+    return await partition.log.is_beyond_unconfirmed_records(offset)
+
+
+async def highest_position(partition: Partition) -> int:
+    """Return an offset that no consumer has passed. Consumers go back to it after a change of leader."""
+    await high_watermark(partition)  # brings the log up to date
+    if partition.appender is None:
+        return await partition.log.end_with_unconfirmed_records()
+    await partition.appender.writer.confirm_ownership()  # or another leader may have appended records
+    return partition.log.end
+
+
+async def first_at_time(partition: Partition, time_ms: int) -> TimedOffset | None:
+    """Return the first record whose timestamp is at least `time_ms`, if any."""
+    await _make_records_searchable(partition)
+    found = await partition.log.find_time(time_ms)
+    return None if found is None else TimedOffset(*found)
+
+
+async def first_with_highest_time(partition: Partition) -> TimedOffset | None:
+    """Return the first record with the partition's highest timestamp, if any."""
+    flushed_txid = await _make_records_searchable(partition)
+    found = await partition.log.find_latest_time(flushed_txid)
+    return None if found is None else TimedOffset(*found)
+
+
+async def _make_records_searchable(partition: Partition) -> int:
+    """Make all acknowledged records visible to stream readers. Return the writer's last txid, or 0 without a writer."""
+    await partition.ready()
+    flushed_txid = 0
+    if partition.appender is not None:
+        flushed_txid = await partition.appender.writer.flush()
+    await partition.log.refresh()
+    return flushed_txid
+
+
+async def stored_size(partition: Partition) -> int:
+    """Return the partition's bytes before replication. An open segment counts only if this broker is writing it."""
+    await partition.ready()
+    written_segment, written_size = (0, 0) if partition.appender is None else partition.appender.written
+    completed = await partition.log.completed_size()
+    is_still_open = written_segment > completed.newest_segment
+    return completed.size + written_size if is_still_open else completed.size

@@ -1,0 +1,156 @@
+"""The table of the partitions that are open on this broker (spec broker §6.3)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+
+from ...runtime import TaskScope
+from ...runtime.concurrency import gather_bounded
+from ...runtime.steps import one_by_one
+from ...topics.topic import OFFSETS_TOPIC, Topic
+from ...topics.topic import State as TopicState
+from ..encoding.produced import ProducedBatch
+from ..errors import Code, KafkaError
+from ..repeating import repeat
+from ..shared import Shared
+from .appender import Outcome
+from .partition import Partition
+from .turns import CONCURRENT_WRITERS
+from .writer_manager import WriterManager
+
+IDLE_SECONDS = 300.0
+
+PREFETCH_AFTER = 4
+"""Once batches have waited for this many partitions of a topic, the writers of the others are opened concurrently.
+
+An idempotent producer has only five requests in flight, and librdkafka sends one for each partition.
+"""
+
+
+class Partitions:
+    """The partitions of this broker that are in use. A partition is opened by its first request."""
+
+    def __init__(self, shared: Shared) -> None:
+        self.open: dict[tuple[str, int], Partition] = {}
+        """By topic name and partition index."""
+        self._writers: dict[Partition, WriterManager] = {}
+        self._shared = shared
+        self._runtime = shared.runtime
+        self._tasks = TaskScope(self._runtime, "partitions")
+        self._closing: dict[asyncio.Task[None], None] = {}
+        self._cold_writes: Counter[str] = Counter()
+        """By topic id: the partitions whose first batch had to wait for a writer, since the last prefetch."""
+
+    def start(self) -> None:
+        self._tasks.spawn(repeat("closing idle partitions", self._close_idle, 30.0), name="idle")
+
+    async def close(self) -> None:
+        """Wait until all writers have stored their batches and closed. Call this after leaving the cluster."""
+        await self._tasks.close()
+        assert not self.open
+        if self._closing:
+            await asyncio.wait(self._closing)
+        for _ in range(2):  # the first call only notes which files are idle
+            await self._shared.archives.close_idle()
+
+    def get(self, name: str, index: int, leader_epoch: int = -1) -> Partition:
+        """Return a partition that this broker leads. `leader_epoch` is the client's. Raises `KafkaError`."""
+        partition = self.open.get((name, index))
+        if partition is None:
+            partition = self._open(name, index)
+        if leader_epoch >= 0:
+            self._shared.cluster.check_epoch(leader_epoch)
+        partition.used_at = self._runtime.now()
+        return partition
+
+    def _open(self, name: str, index: int) -> Partition:
+        """Put a partition into service. Raises `KafkaError` unless it exists, and this broker leads it."""
+        cluster = self._shared.cluster
+        topic = cluster.topics.get(name)
+        if cluster.active and not _is_open_to_clients(topic, index):  # an inactive broker's view may be outdated
+            raise KafkaError(Code.UNKNOWN_TOPIC_OR_PARTITION)
+        if topic is None or not cluster.leads(topic, index):
+            raise KafkaError(Code.NOT_LEADER_OR_FOLLOWER)
+        partition = Partition(self._shared, topic, index, self._retire)
+        self.open[name, index] = partition
+        self._writers[partition] = WriterManager(self._shared, partition)
+        return partition
+
+    def append(self, partition: Partition, batch: ProducedBatch, done: Outcome) -> None:
+        """Append a batch to a partition that `get` has just returned, and call `done` exactly once."""
+        writer = self._writers[partition]
+        if not writer.was_written:
+            writer.was_written = True
+            if partition.appender is None:
+                self._count_cold_write(partition.topic)
+        writer.append(batch, done)
+
+    def _count_cold_write(self, topic: Topic) -> None:
+        """Note that a partition's first batch must wait for a writer. After several, open the topic's other writers."""
+        is_forced = self._runtime.buggify("broker: prefetch", 0.2)
+        self._cold_writes[topic.id] += PREFETCH_AFTER if is_forced else 1
+        if self._cold_writes[topic.id] == PREFETCH_AFTER:
+            self._tasks.spawn(self._prefetch_writers(topic), name=f"prefetch {topic.name}")
+
+    async def _prefetch_writers(self, topic: Topic) -> None:
+        """Open the writers of those partitions of a topic that this broker leads, and that have had no batch."""
+
+        async def prefetch(index: int) -> None:
+            if not self._shared.cluster.leads(topic, index):
+                return
+            writer = self._writers[self.get(topic.name, index)]
+            if not writer.was_written:
+                await writer.open_early()
+
+        try:
+            await gather_bounded(prefetch, range(topic.partitions), CONCURRENT_WRITERS)
+        finally:
+            del self._cold_writes[topic.id]
+
+    def written(self, topic: Topic, index: int) -> tuple[int, int] | None:
+        """Return the number and size of the segment that this broker writes, or None if it has no writer."""
+        partition = self.open.get((topic.name, index))
+        if partition is None or partition.appender is None:
+            return None
+        return partition.appender.written
+
+    def cluster_changed(self) -> None:
+        """Apply the current topics to the open partitions, and close those that this broker no longer leads."""
+        cluster = self._shared.cluster
+        topic_ids = {topic.id for topic in cluster.topics.values()}
+        for deleted_id in self._cold_writes.keys() - topic_ids:
+            del self._cold_writes[deleted_id]
+        for partition, writer in list(self._writers.items()):
+            if cluster.leads(partition.topic, partition.index):
+                writer.set_topic(cluster.topics[partition.topic.name])
+            else:
+                self._retire(partition, Code.NOT_LEADER_OR_FOLLOWER)
+
+    def _retire(self, partition: Partition, code: Code) -> None:
+        """Take a partition out of service, fail its waiting requests with `code`, and close it in the background."""
+        if partition.stopped is not None:
+            return
+        del self.open[partition.topic.name, partition.index]
+        writer = self._writers.pop(partition)
+        error = KafkaError(code)
+        partition.stop(error)
+        writer.refuse_waiting(error)
+        task = self._runtime.spawn(partition.close(), name=f"closing {partition.log.name}")
+        self._closing[task] = None
+        task.add_done_callback(self._closing.pop)
+
+    async def _close_idle(self) -> None:
+        """Close idle partitions and offloaded files. Writers stay open, because each new one costs a segment."""
+        async for partition in one_by_one(self.open.values()):
+            is_idle = self._runtime.now() - partition.used_at > IDLE_SECONDS
+            if is_idle and partition.appender is None:
+                self._retire(partition, Code.NOT_LEADER_OR_FOLLOWER)
+        await self._shared.archives.close_idle()
+
+
+def _is_open_to_clients(topic: Topic | None, index: int) -> bool:
+    """Return whether a partition exists, and is neither internal nor being deleted."""
+    if topic is None or topic.name == OFFSETS_TOPIC or topic.state is TopicState.DELETING:
+        return False
+    return 0 <= index < len(topic.leaders)  # including new partitions, which another broker may know to be ready

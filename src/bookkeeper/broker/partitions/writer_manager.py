@@ -1,0 +1,318 @@
+"""Opens and closes the stream writer of a partition, and passes batches to it (spec broker §6.3).
+
+A leader opens the writer only to append, or to recover another broker's segment. It keeps the writer until another
+client queues for the lock, such as Spark's sink or the next leader. Batches that arrive without a writer wait in order
+until one is open again. Every writer starts from the log alone, so a takeover, a hand-over and a failed append are all
+the same case.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Mapping
+from contextlib import suppress
+
+from ...errors import BookKeeperError, StreamNotFoundError
+from ...runtime.tasks import first_completed
+from ...streams.formats.segment import PRODUCER_STATE
+from ...streams.formats.transactions import Participant, Transaction
+from ...topics.partition_writer import PartitionWriter
+from ...topics.replicas import min_quorums
+from ...topics.rolling import with_rolling
+from ...topics.topic import State as TopicState
+from ...topics.topic import Topic
+from ...topics.transactions.rules import Producer, Refused, admit
+from ..encoding.produced import ProducedBatch
+from ..errors import Code, KafkaError, kafka_error
+from ..repeating import repeat
+from ..shared import Shared
+from .appender import Appender, Outcome
+from .partition import Partition
+from .turns import Turn
+from .waiting import WaitingBatches
+
+SETTINGS_SECONDS = 1.0
+"""Refused batches cause at most one read of a stream's codec and schema in this time."""
+
+POLICY_SECONDS = 3600.0
+"""How often a writer's rolling follows the stream's and the namespace's policy. Less than a new writer's `roll_age`."""
+
+_Transactions = Mapping[int, Transaction | None]
+"""The state of each producer's transaction, by producer id, as its coordinator has published it."""
+
+
+class WriterManager:
+    """Keeps a writer open while a partition needs one. Its task runs until the partition is closed."""
+
+    def __init__(self, shared: Shared, partition: Partition) -> None:
+        self.was_written = False
+        """Whether a producer has sent the partition a batch."""
+        self._shared = shared
+        self._partition = partition
+        self._log = partition.log
+        self._waiting = WaitingBatches(partition.log.name)
+        self._batches_arrived = asyncio.Event()
+        self._reconfigured = asyncio.Event()
+        self._is_opening_early = False
+        """Whether a writer is wanted although no batch waits for it."""
+        self._has_tried_writer = False
+        self._needs_transactions = False
+        """Whether the next writer must write segments that can hold transactions."""
+        self._settings_valid_until = 0.0
+        """Until then, the writer's codec and schema count as current."""
+        partition.tasks.spawn(repeat(f"opening {self._log.name} for writing", self._run_writer), name="write")
+
+    def append(self, batch: ProducedBatch, done: Outcome) -> None:
+        """Store a batch, and call `done` exactly once. Batches are stored in the order of the calls."""
+        appender = self._partition.appender
+        if appender is None or self._waiting.queue or not appender.writer.is_owner:
+            self._wait(batch, done)
+            return
+        if batch.transactional_id is not None:
+            self._wait(batch, done)  # for the state of its transaction
+            return
+        refusal = appender.refusal(batch)
+        if refusal is None:
+            appender.append(batch, done)
+        elif self._shared.runtime.now() < self._settings_valid_until:
+            done(refusal)
+        else:
+            self._wait(batch, done)  # for the stream's settings, which may have changed
+
+    def _wait(self, batch: ProducedBatch, done: Outcome) -> None:
+        self._waiting.add(batch, done)
+        self._partition.writer_wanted.set()
+        self._batches_arrived.set()
+
+    def refuse_waiting(self, error: KafkaError) -> None:
+        self._waiting.refuse_all(error)
+
+    def set_topic(self, topic: Topic) -> None:
+        """Give the partition its topic's current metadata, and reconfigure the writer if necessary."""
+        partition = self._partition
+        old = partition.topic
+        has_changed = topic.configs != old.configs or min_quorums(topic) != min_quorums(old)
+        was_changing = old.state is not TopicState.READY
+        if topic.state is TopicState.READY and (was_changing or has_changed):
+            self._reconfigured.set()
+        partition.set_topic(topic)
+        if partition.appender is not None:
+            partition.appender.writer.allow_batches(self._shared.cluster.stores_batches(topic))
+
+    async def open_early(self) -> None:
+        """Open the stream's writer before a producer needs it, unless a non-Kafka client wrote the last segment."""
+        partition = self._partition
+        with suppress(KafkaError):
+            await partition.ready()
+            segments = self._log.ledger_segments
+            has_native_writer = bool(segments) and not segments[-1].status & PRODUCER_STATE
+            if partition.appender is not None or has_native_writer:
+                return
+            self._is_opening_early = True
+            partition.writer_wanted.set()
+            await partition.until(lambda: not self._is_opening_early)
+
+    # --- the life of one writer ---
+
+    async def _run_writer(self) -> None:
+        """Wait until a writer is needed, open it, and append batches until it fails or must be released."""
+        await self._partition.writer_wanted.wait()
+        if not await self._needs_writer():
+            return
+        self._has_tried_writer = True
+        writer = None
+        try:
+            writer = await self._open_writer()
+            appender = await self._start_appending(writer)
+            await self._serve(appender)
+        except Exception as error:
+            self._partition.write_failed_at = self._shared.runtime.now()
+            self._waiting.refuse_all(kafka_error(error, Code.NOT_ENOUGH_REPLICAS))
+            if not isinstance(error, KafkaError | StreamNotFoundError):
+                raise
+        finally:
+            await self._release(writer)
+
+    async def _needs_writer(self) -> bool:
+        """Clear the request for a writer, and return whether there are batches or a segment to recover."""
+        if self._has_tried_writer and not self._expects_batches():
+            # The open segment may be this broker's own, and completed by now. Needless queueing for the lock would
+            # make a deletion of the stream fail.
+            with suppress(StreamNotFoundError):
+                await self._log.refresh()
+        self._partition.writer_wanted.clear()
+        if self._partition.stopped is not None:
+            return False
+        return self._expects_batches() or self._log.has_open_broker_segment
+
+    def _expects_batches(self) -> bool:
+        return bool(self._waiting.queue) or self._is_opening_early
+
+    async def _open_writer(self) -> PartitionWriter:
+        """Lock and recover the stream. A broker does that for a limited number of partitions at a time."""
+        partition = self._partition
+        turn = Turn(self._shared.turns.opening)
+
+        async def confirm_leadership() -> None:
+            """A deposed broker must not make the leader give up the lock, and the topic may be created again."""
+            await turn.take()
+            await self._shared.cluster.confirm(partition.topic, partition.index)
+
+        try:
+            await turn.take()
+            stream = await self._log.load_stream()
+            return await PartitionWriter.open(
+                stream, confirm_leadership, transactional=self._needs_transactions, on_queued=turn.give_up
+            )
+        finally:
+            turn.give_up()
+
+    async def _start_appending(self, writer: PartitionWriter) -> Appender:
+        """Load the end of the log and the producers' state as the new writer has recovered them, and start using it."""
+        partition = self._partition
+        recovered = await writer.recovered()
+        await self._log.refresh(recovered)
+        now = await writer.clock.bounds()
+        producers = await partition.stored_producers(now.latest)
+        log_matches_writer = bool(recovered) and self._log.ledger_segments[-1:] == recovered[-1:]
+        if not (log_matches_writer and writer.is_owner):
+            await writer.confirm_ownership()  # so the segments just read are those that the writer recovered
+
+        writer.allow_batches(self._shared.cluster.stores_batches(partition.topic))
+        appender = Appender(self._shared, writer, self._log, partition.stable, producers, partition.cache_key)
+        partition.appender = appender
+        if writer.transactional and not partition.stable.in_use:
+            partition.track_transactions()
+        partition.stable.set_writing(True)
+        self._is_opening_early = False
+
+        has_transactions = any(each.batch.transactional_id is not None for each in self._waiting.queue)
+        if not has_transactions:
+            self._append_waiting(appender, len(self._waiting.queue), transactions={})
+        partition.changed()
+        return appender
+
+    async def _serve(self, appender: Appender) -> None:
+        """Keep a writer until it fails, another client wants its lock, or it must be reopened with new settings."""
+        writer = appender.writer
+        await first_completed([*writer.reasons_to_close(), self._follow_policy(writer), self._admit_waiting(appender)])
+        if not writer.is_owner:
+            self._partition.write_failed_at = self._shared.runtime.now()
+        elif appender.has_stored_a_batch:
+            self._partition.write_failed_at = -math.inf
+
+    async def _release(self, writer: PartitionWriter | None) -> None:
+        """Close the writer, if one was opened, and ask for the next one if batches are waiting."""
+        partition = self._partition
+        partition.appender = None
+        self._is_opening_early = False
+        partition.stable.set_writing(False)
+        if writer is not None and self._is_being_deleted():
+            await writer.abort()  # the deletion waits for the lock, and has no use for a completed segment
+        elif writer is not None:
+            await writer.close(self._shared.turns.closing)
+        if self._waiting.queue:
+            partition.writer_wanted.set()
+            self._batches_arrived.set()
+        partition.changed()
+
+    def _is_being_deleted(self) -> bool:
+        topic = self._partition.topic
+        current = self._shared.cluster.topics.get(topic.name)
+        return current is not None and current.id == topic.id and current.state is TopicState.DELETING
+
+    async def _follow_policy(self, writer: PartitionWriter) -> None:
+        """Keep applying the topic's format and its limits on a segment's size and age to the open writer.
+
+        Reopening the writer instead would always need a new segment, and enough bookies for a full ensemble. Return if
+        that is needed all the same, because the quorums have changed.
+        """
+        partition = self._partition
+        if not partition.topic.configs:  # the writer's own policy serves until then, which spares a takeover the read
+            await self._until_policy_is_due()
+        while True:
+            self._reconfigured.clear()
+            policy = await self._shared.cluster.catalog.policy(partition.topic, partition.index)
+            if await writer.has_outdated_quorums(min_quorums(partition.topic)):
+                return
+            writer.set_rolling(with_rolling(partition.topic, policy))
+            await writer.apply_format()
+            await self._until_policy_is_due()
+
+    async def _until_policy_is_due(self) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(POLICY_SECONDS):
+                await self._reconfigured.wait()
+
+    # --- waiting batches ---
+
+    async def _admit_waiting(self, appender: Appender) -> None:
+        """Append the batches that wait for a read of the metadata store. Return if one needs a new writer.
+
+        A batch in a transaction needs the state of that transaction. One that does not fit the stream's record format
+        or row schema needs the stream's current settings.
+        """
+        while True:
+            await self._batches_arrived.wait()
+            self._batches_arrived.clear()
+            batches = [each.batch for each in self._waiting.queue]
+            if await self._refuses_by_outdated_settings(appender, batches):
+                return
+            try:
+                transactions = await self._read_transactions(batches)
+            except BookKeeperError as error:
+                self._waiting.refuse_all(kafka_error(error, Code.NOT_ENOUGH_REPLICAS))
+                continue
+            if not appender.writer.is_owner:
+                return
+            needs_new_writer = not self._append_waiting(appender, len(batches), transactions)
+            if needs_new_writer:
+                return
+
+    async def _refuses_by_outdated_settings(self, appender: Appender, batches: list[ProducedBatch]) -> bool:
+        """Return whether the writer would refuse a batch, and the stream's codec or schema has changed meanwhile."""
+        now = self._shared.runtime.now
+        if now() < self._settings_valid_until:
+            return False
+        if all(appender.refusal(batch) is None for batch in batches):
+            return False
+        if await appender.writer.is_outdated():
+            return True
+        self._settings_valid_until = now() + SETTINGS_SECONDS
+        return False
+
+    async def _read_transactions(self, batches: list[ProducedBatch]) -> _Transactions:
+        producer_ids = [batch.producer_id for batch in batches if batch.transactional_id is not None]
+        if not producer_ids:
+            return {}
+        return await self._shared.notices.read(producer_ids)
+
+    def _append_waiting(self, appender: Appender, count: int, transactions: _Transactions) -> bool:
+        """Append or refuse the `count` oldest waiting batches. Return False if one needs a writer for transactions."""
+        for _ in range(min(count, len(self._waiting.queue))):
+            batch, done = self._waiting.queue[0]
+            refusal = appender.refusal(batch)
+            transaction_number = 0
+            if refusal is None and batch.transactional_id is not None:
+                try:
+                    transaction_number = self._open_transaction_of(batch, transactions)
+                except Refused as error:
+                    refusal = kafka_error(error, Code.INVALID_TXN_STATE)
+            if transaction_number and not appender.writer.transactional:
+                self._needs_transactions = True
+                return False
+            self._waiting.take_oldest()
+            if refusal is None:
+                appender.append(batch, done, transaction_number)
+            else:
+                done(refusal)
+        return True
+
+    def _open_transaction_of(self, batch: ProducedBatch, transactions: _Transactions) -> int:
+        """Return the serial number of a batch's transaction. Raises `Refused` unless it is open for this partition."""
+        assert batch.transactional_id is not None
+        topic = self._partition.topic
+        producer = Producer(batch.transactional_id, batch.producer_id, batch.producer_epoch)
+        participant = Participant(topic.name, topic.id, self._partition.index)
+        return admit(transactions[producer.id], producer, participant)

@@ -1,0 +1,31 @@
+"""What the parts of a broker have in common."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from .. import Namespace
+from ..runtime import Runtime
+from ..topics.archive_cursors import ArchiveCursors
+from ..topics.transactions.following import NoticeFollower
+from .cluster.producer_ids import ProducerIds
+from .cluster.view import Cluster
+from .config import BrokerConfiguration
+from .memory import Pool, TailCache
+from .partitions.turns import Turns
+
+
+@dataclass(frozen=True, slots=True)
+class Shared:
+    """The services and caches that a broker's partitions, coordinators and handlers share."""
+
+    runtime: Runtime
+    namespace: Namespace
+    config: BrokerConfiguration
+    cluster: Cluster
+    producer_ids: ProducerIds
+    cache: TailCache
+    archives: ArchiveCursors
+    responses: Pool
+    notices: NoticeFollower
+    turns: Turns = field(default_factory=Turns)

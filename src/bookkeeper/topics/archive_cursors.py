@@ -1,0 +1,84 @@
+"""Keeps the Parquet files of offloaded segments open between the fetches that read them (spec broker §3.2)."""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from collections.abc import Sequence
+
+from ..streams.formats.stored import StoredRecords
+from ..streams.reading.original import Originals
+
+MAX_CURSORS = 8
+
+RECORD_OVERHEAD = 8
+"""The least that a record takes in a Kafka batch besides its payload."""
+
+
+class ArchiveCursor:
+    """A read position in the file of an offloaded segment. It holds a thread and a row group until it is closed."""
+
+    def __init__(self, entries: Originals) -> None:
+        self._entries = entries
+        self._unread: deque[StoredRecords] = deque()
+        """Entries that were taken from the file, and did not fit a response."""
+
+    async def read(self, position: int, max_bytes: int) -> list[StoredRecords]:
+        """Return the next entries, up to the one that reaches `max_bytes`. The result is empty at the end of the file.
+
+        Entries that end before `position`, which counts the segment's records from 1, are skipped.
+        """
+        found: list[StoredRecords] = []
+        size = 0
+        while not found or size < max_bytes:
+            records = await self._next_entry()
+            if records is None:
+                break
+            if records and records.positions[-1] >= position:
+                found.append(records)
+                size += sum(map(len, records.payloads)) + RECORD_OVERHEAD * len(records.payloads)
+        return found
+
+    async def _next_entry(self) -> StoredRecords | None:
+        if self._unread:
+            return self._unread.popleft()
+        entry = await anext(self._entries, None)
+        if entry is None:
+            return None
+        _segment, _entry_id, records = entry
+        return records
+
+    def unread(self, entries: Sequence[StoredRecords]) -> None:
+        """Put back the last entries that `read` has returned."""
+        self._unread.extendleft(reversed(entries))
+
+    async def close(self) -> None:
+        await self._entries.aclose()
+
+
+class ArchiveCursors:
+    """A broker's cursors that are not in use, by their segment's ledger id and the offset at which they continue."""
+
+    def __init__(self) -> None:
+        self._cursors: OrderedDict[tuple[int, int], ArchiveCursor] = OrderedDict()
+        self._keys_at_last_check: list[tuple[int, int]] = []
+
+    def take(self, ledger_id: int, offset: int) -> ArchiveCursor | None:
+        return self._cursors.pop((ledger_id, offset), None)
+
+    async def put(self, ledger_id: int, offset: int, cursor: ArchiveCursor) -> None:
+        """Keep a cursor. It replaces one at the same offset, or the least recently used one if there are too many."""
+        replaced = self._cursors.pop((ledger_id, offset), None)
+        self._cursors[ledger_id, offset] = cursor
+        if len(self._cursors) > MAX_CURSORS:
+            _key, replaced = self._cursors.popitem(last=False)
+        if replaced is not None:
+            await replaced.close()
+
+    async def close_idle(self) -> None:
+        """Close the cursors that have not moved since the previous call."""
+        old_keys = self._keys_at_last_check
+        self._keys_at_last_check = list(self._cursors)
+        for key in old_keys:
+            cursor = self._cursors.pop(key, None)
+            if cursor is not None:
+                await cursor.close()

@@ -1,0 +1,698 @@
+"""A partition's log as its leader sees it: its segments, and its range of offsets (spec broker §3).
+
+The end of the log comes from the completed segments, from the acknowledgements of this broker's writer, or from tailing
+the open segment of a native (non-Kafka) writer. The open segment of another broker is not tailed: it may hold
+acknowledged records that are not visible, so the end is unknown until that segment is completed or recovered.
+
+A long segment list is loaded only at both ends, so that a takeover does not cost more for an old partition. A request
+for an offset in the omitted middle loads more. While the list only grows, its old end is not loaded again.
+
+Offsets that are missing after offloaded records are *lost*. A read passes them, like those that compaction has removed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from bisect import bisect_right
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import aclosing, suppress
+from functools import partial
+from typing import NamedTuple, Protocol
+
+from ..client.entry import LedgerEntry
+from ..client.reader import LedgerReader
+from ..errors import (
+    BKError,
+    BookKeeperError,
+    MetadataUnavailableError,
+    NoSuchEntryError,
+    NoSuchLedgerError,
+    StreamNotFoundError,
+    StreamStateError,
+)
+from ..runtime import TaskScope
+from ..runtime.concurrency import gather_bounded
+from ..streams.context import NamespaceContext
+from ..streams.dlsn import DLSN
+from ..streams.errors import CorruptEntryError
+from ..streams.formats.decoding import decode_stored
+from ..streams.formats.segment import PRODUCER_STATE, SegmentMetadata, Truncation
+from ..streams.formats.transactions import stamp
+from ..streams.names.windows import NEWEST, is_same_list, omits_older, only_appended
+from ..streams.reading.seek import position_of
+from ..streams.reading.segment_list import has_gap, with_offsets
+from ..streams.reading.times import find_offset_at_latest_time, find_offset_at_time
+from ..streams.stream import Stream
+from .offsets import end_of_epoch, epoch_of, start_offset
+
+log = logging.getLogger(__name__)
+
+MAX_UNCONFIRMED_RECORDS = 1_000_000
+"""Bounds the search for the end of a segment that keeps growing."""
+
+MAX_READ_ENTRIES = 4096
+CONCURRENT_SIZES = 16
+MAX_OFFSET = 1 << 63
+
+Repeat = Callable[[str, Callable[[], Awaitable[object]], float], Coroutine[None, None, None]]
+"""Runs a named step until it is cancelled, so many seconds apart, and retries it after errors."""
+
+
+class Epoch(Protocol):
+    """The leader epoch of the broker that reads."""
+
+    @property
+    def value(self) -> int: ...
+
+    async def synchronise(self) -> object:
+        """Catch up with a later epoch that a segment has revealed."""
+
+
+class CompletedSize(NamedTuple):
+    """The total size of a log's completed segments."""
+
+    size: int
+    newest_segment: int
+    """The highest number among those segments, or -1."""
+
+
+class _Tailing(NamedTuple):
+    """The tasks that follow a native writer's open segment."""
+
+    ledger_id: int
+    tasks: TaskScope
+
+
+class _OpenLedger(NamedTuple):
+    segment: SegmentMetadata
+    reader: LedgerReader
+
+
+class PartitionLog:
+    """Follows a partition's stream. Calls `on_change` when its offset range or its segments change."""
+
+    def __init__(
+        self, context: NamespaceContext, name: str, epoch: Epoch, repeat: Repeat, on_change: Callable[[], None]
+    ) -> None:
+        self.name = name
+        self.loaded = False
+        self.start = 0
+        """The log start offset."""
+        self.end = 0
+        """The high watermark. It never falls."""
+        self.last_entry = DLSN(0, -1, 0)
+        """A position in the open segment's entry with the newest record below `end`."""
+        self.keyed = False
+        """Whether the stream's records have keys. Valid after `segment_with`."""
+        self.lost_records = False
+        """Whether records below `end` were dropped. Their offsets are used again, so a new log must take over."""
+        self.segments: list[SegmentMetadata] = []
+        """The segments with known offsets, including offloaded ones. Of a long list, its ends and what reads need."""
+        self.ledger_segments: Sequence[SegmentMetadata] = ()
+        """The stream's own list of segments, whose ledgers normally exist. Of a long list, only the newest."""
+
+        self._context = context
+        self._epoch = epoch
+        self._repeat = repeat
+        self._on_change = on_change
+        self._closed = False
+        self._stream: Stream | None = None
+        self._loading = asyncio.Lock()
+        self._refreshing = asyncio.Lock()
+
+        self._refreshed: Sequence[SegmentMetadata] | None = None
+        """What `refresh` has listed since the watch's last result: empty if it failed, None if it has not run."""
+        self._ends: Sequence[SegmentMetadata] = ()
+        """The latest result of `History.ends`. Empty once a completed segment may have changed since."""
+        self._first: SegmentMetadata | None = None
+        """The segment that `start` was computed from."""
+        self._start_is_exact = True
+        self._compacted_end = 0
+        """Compaction may have removed records below this offset."""
+        self._codec_read_at = -1
+        """The newest segment's ledger id when `keyed` was last read."""
+        self._lost: list[range] = []
+        """The lost offsets that reads have found."""
+
+        self._ledger: _OpenLedger | None = None
+        self._tailing: _Tailing | None = None
+        self._watching_truncation: TaskScope | None = None
+
+        self._list_version = 0
+        """Rises whenever the segment list may have changed."""
+        self._sized_version = -1
+        """The `_list_version` for which `_completed_size` is valid."""
+        self._completed_size = CompletedSize(0, -1)
+        self._ledger_sizes: dict[int, int] = {}
+
+    @property
+    def stream(self) -> Stream:
+        assert self._stream is not None
+        return self._stream
+
+    @property
+    def has_open_broker_segment(self) -> bool:
+        return any(not each.completed and each.status & PRODUCER_STATE for each in self.ledger_segments[-2:])
+
+    @property
+    def transactional(self) -> bool:
+        return bool(self.ledger_segments) and self.ledger_segments[-1].transactional
+
+    @property
+    def native_from(self) -> int:
+        """The first offset of the open segment that is being tailed, which has no transactions; else `MAX_OFFSET`."""
+        if self._tailing is None or not self.segments:
+            return MAX_OFFSET
+        newest = self.segments[-1]
+        return newest.sequence_id if newest.ledger_id == self._tailing.ledger_id else MAX_OFFSET
+
+    async def load_stream(self) -> Stream:
+        """Return the stream, loading it on the first call. The partition's reads and writers share this handle."""
+        async with self._loading:
+            if self._stream is None:
+                self._stream = await Stream.load(self._context, self.name)
+        return self._stream
+
+    async def close(self) -> None:
+        self._closed = True
+        if self._watching_truncation is not None:
+            await self._watching_truncation.close()
+        await self._stop_tailing()
+        await self._replace_ledger(None)
+
+    # --- following the segment list ---
+
+    async def follow(self) -> None:
+        """Reload the segment list now and on every change. Raises `StreamNotFoundError` once the stream is deleted."""
+        stream = await self.load_stream()
+        async with aclosing(stream.segments.watch(NEWEST)) as changes:
+            async for watched in changes:
+                async with self._refreshing:
+                    await self._apply_watched(watched)
+
+    async def _apply_watched(self, watched: Sequence[SegmentMetadata]) -> None:
+        """Apply a list from the watch. It may be older than one that `refresh` has read in the meantime."""
+        self._list_version += 1
+        refreshed = self._refreshed
+        if refreshed is None or only_appended(refreshed, watched):
+            await self._update(watched)
+        elif not watched or not is_same_list(watched, refreshed):
+            await self._update()  # either list may be the newer one, so ask the store
+        self._refreshed = None
+
+    async def refresh(self, recovered: Sequence[SegmentMetadata] = ()) -> None:
+        """Reload the partition's segment list and offset range, including a non-Kafka writer's open segment.
+
+        - `recovered`: the list of a writer that has just opened. It saves the listing if it continues the known list.
+        """
+        async with self._refreshing:
+            self._refreshed = ()
+            if only_appended(self.ledger_segments, recovered):
+                await self._update(recovered)
+            else:
+                await self._update()
+            self._refreshed = self.ledger_segments
+
+    async def _update(self, given: Sequence[SegmentMetadata] | None = None) -> None:
+        """Update the segments and the offset range from the `given` list, or from the store if there is none."""
+        stream = await self.load_stream()
+        was_loaded = self.loaded
+        old_start = self.start
+        old_end = self.end
+        old_newest = self.segments[-2:]
+
+        listed = await stream.history.store.listed(NEWEST) if given is None else given
+        may_reuse_old_end = given is not None and only_appended(self.ledger_segments, listed)
+        found, ends = await self._with_oldest_segments(listed, may_reuse_old_end)
+        segments = with_offsets(found)
+        if has_gap(segments) and _lacks_records(segments, self.segments, old_end):  # they may be in the omitted middle
+            segments = with_offsets(await stream.history.segments())
+        if not self.lost_records and _lacks_records(segments, self.segments, old_end):
+            if given is not None:  # that list may be older than the last append
+                await self._update()
+                return
+            self.lost_records = True
+            self._on_change()
+
+        await self._catch_up_with_epoch(segments)
+        await self._update_start(segments)
+        native_segment = _open_native_segment(segments)
+        if native_segment is not None or self._codec_read_at != -1:
+            await self._load_codec(segments)  # now, so that consumers continue while the metadata store is down
+
+        self._set_segments(segments, listed)
+        self._ends = ends
+        if self.loaded and self.transactional:
+            self._on_change()  # at once, so that no undecided record passes for a stable one
+        self._watch_truncation()
+        await self._tail(native_segment)
+        self.loaded = True
+        if not was_loaded or self.start != old_start or segments[-2:] != old_newest:
+            self._on_change()
+
+    async def _with_oldest_segments(
+        self, listed: Sequence[SegmentMetadata], may_reuse_old_end: bool
+    ) -> tuple[Sequence[SegmentMetadata], Sequence[SegmentMetadata]]:
+        """Add the stream's oldest segments to a listing of its newest ones, from memory or from the store.
+
+        Return the joined list, and the last such list that came from the store.
+        """
+        known_ends = self._ends
+        self._ends = ()  # in case this update fails
+        if may_reuse_old_end:
+            joined = _continued(known_ends, listed)
+            if joined:
+                return joined, known_ends
+        ends = await self.stream.history.ends(listed)
+        return ends, ends
+
+    async def _catch_up_with_epoch(self, segments: Sequence[SegmentMetadata]) -> None:
+        """Reload the broker's leader epoch if a new segment was written in a later one."""
+        if self.loaded and segments[-1:] == self.segments[-1:]:
+            return
+        if any(epoch_of(each.ledger_id) > self._epoch.value for each in segments[-2:]):
+            await self._epoch.synchronise()
+
+    def _set_segments(self, segments: list[SegmentMetadata], listed: Sequence[SegmentMetadata]) -> None:
+        if listed != self.ledger_segments or segments[:1] != self.segments[:1]:
+            self._list_version += 1
+        self.segments = segments
+        self.ledger_segments = listed
+        self._compacted_end = _compacted_end(segments)
+        if segments:
+            self.end = max(self.end, end_offset(segments[-1]))
+
+    async def _load_codec(self, segments: Sequence[SegmentMetadata]) -> None:
+        """Reload whether the stream's records have keys. Reads once per segment, as changes apply only to new ones."""
+        if segments and segments[-1].ledger_id != self._codec_read_at:
+            keyed = await self.stream.history.keyed()
+            await self.stream.segments.check_identity()  # a renamed or deleted stream has taken its settings with it
+            self.keyed = keyed
+            self._codec_read_at = segments[-1].ledger_id
+
+    # --- the start of the log ---
+
+    async def _update_start(self, segments: Sequence[SegmentMetadata]) -> None:
+        """Raise the log start offset if the oldest retained segment has changed.
+
+        A partly truncated segment must be read for that. If it is unreadable, its first offset is used for now.
+        """
+        retained = (each for each in segments if each.truncation is not Truncation.TRUNCATED)
+        first = next(retained, None)
+        if first is not None and first == self._first:
+            return
+        try:
+            start = await start_offset(self.stream.history, segments)
+            self._start_is_exact = True
+        except (BKError, CorruptEntryError) as error:
+            if first is None or isinstance(error, MetadataUnavailableError):
+                raise
+            text = "%s: its oldest segment %d is unreadable, but the others work: %s"
+            log.warning(text, self.name, first.number, error)
+            start = first.sequence_id
+            self._start_is_exact = False
+        self.start = max(self.start, start)
+        self._first = first
+
+    async def check_not_deleted(self, segment: SegmentMetadata, offset: int) -> None:
+        """Raise `StreamStateError` if an offset of this segment is below the log start offset."""
+        if not self._start_is_exact and segment.truncation is Truncation.PARTLY:
+            start = await start_offset(self.stream.history, [segment])
+            self.start = max(self.start, start)
+            self._start_is_exact = segment == self._first
+        if offset < self.start:
+            raise StreamStateError(f"offset {offset} was deleted while it was being read")
+
+    def is_as_written(self, offset: int) -> bool:
+        """Return whether no record from an offset on is removed, so that a cached copy may be served."""
+        if offset < self._compacted_end:
+            return False
+        if self._start_is_exact or self._first is None:
+            return True
+        return offset >= end_offset(self._first)  # an unknown part of that segment is truncated
+
+    def _watch_truncation(self) -> None:
+        """Start watching the truncation point if the partition is offloaded. No listing shows that files expire."""
+        if self._closed or self._watching_truncation is not None or not self.stream.offloads.was_listed:
+            return
+        self._watching_truncation = TaskScope(self._context.runtime, f"truncation of {self.name}")
+        watching = self._repeat(f"watching {self.name}", self._refresh_on_truncation, 1.0)
+        self._watching_truncation.spawn(watching, name="watch")
+
+    async def _refresh_on_truncation(self) -> None:
+        path = self.stream.paths.truncation(self.stream.records.life)
+        async with aclosing(self._context.tree.watch(path)) as changes:
+            async for _ in changes:
+                with suppress(StreamNotFoundError):  # `follow` reports it
+                    await self.refresh()
+
+    # --- the end of the log ---
+
+    def advance(self, end: int, last: DLSN) -> None:
+        """Advance the high watermark to `end`. `last` is a position in the entry with the newest record."""
+        if end > self.end:
+            self.end = end
+            self.last_entry = last
+            self._on_change()
+
+    async def _tail(self, segment: SegmentMetadata | None) -> None:
+        """Make the high watermark follow a native writer's open segment. With None, stop following."""
+        if segment is None:
+            await self._stop_tailing()
+            return
+        if self._tailing is not None and self._tailing.ledger_id != segment.ledger_id:
+            await self._stop_tailing()
+        if self._tailing is None and not self._closed:
+            tasks = TaskScope(self._context.runtime, f"tail of {self.name}")
+            self._tailing = _Tailing(segment.ledger_id, tasks)
+            tasks.spawn(self._repeat(f"tailing {self.name}", partial(self._poll, segment), 1.0), name="poll")
+            tasks.spawn(self.stream.abandoned().follow(), name="abandoned")
+        with suppress(NoSuchEntryError, NoSuchLedgerError):
+            ledger = await self.open_ledger(segment)
+            self._advance_to_entry(segment, await ledger.read_last_entry())
+
+    async def _poll(self, segment: SegmentMetadata) -> None:
+        """Advance the high watermark as the entries of an open segment are confirmed. Runs until it is cancelled."""
+        async with await self.stream.segments.open(segment) as ledger:
+            entries = ledger.tail(max(ledger.last_add_confirmed, 0))
+            async with aclosing(entries):
+                async for entry in entries:
+                    if entry.entry_id == ledger.last_add_confirmed:
+                        self._advance_to_entry(segment, entry)
+        await asyncio.Event().wait()  # the ledger is closed; `refresh` ends this task when the segment is completed
+
+    def _advance_to_entry(self, segment: SegmentMetadata, entry: LedgerEntry) -> None:
+        self.advance(_offset_after(segment, entry), DLSN(segment.number, entry.entry_id, 0))
+
+    async def _stop_tailing(self) -> None:
+        tailing = self._tailing
+        self._tailing = None
+        if tailing is not None:
+            await tailing.tasks.close()
+
+    async def is_beyond_unconfirmed_records(self, offset: int) -> bool:
+        """Return whether an offset is past the log's end, even counting records beyond the last add confirmed."""
+        await self.refresh()
+        if offset <= self.end:
+            return False
+        if not self.segments or self.segments[-1].completed:
+            return True
+        segment = self.segments[-1]
+        newest = self.ledger_segments[-1]
+        roll_is_unfinished = newest.number > segment.number  # as a restore can leave it
+        if roll_is_unfinished and await self._reaches(newest, newest.sequence_id + 1):
+            return False  # the newest segment has records, which get their offsets only by recovery
+        return not await self._reaches(segment, offset)
+
+    async def _reaches(self, segment: SegmentMetadata, offset: int) -> bool:
+        """Return whether an open segment's records, confirmed or not, extend to an offset above the high watermark."""
+        end = await self._unconfirmed_end(segment, offset)
+        return end is not None and offset <= end
+
+    async def end_with_unconfirmed_records(self) -> int:
+        """Return the log's end, counting records beyond the last add confirmed. Another leader may have served them."""
+        if not self.segments or self.segments[-1].completed:
+            return self.end
+        end = await self._unconfirmed_end(self.segments[-1], self.end + MAX_UNCONFIRMED_RECORDS)
+        return self.end if end is None else max(end, self.end)
+
+    async def _unconfirmed_end(self, segment: SegmentMetadata, enough: int) -> int | None:
+        """Return the offset after an open segment's records above the high watermark, or None without any. Stops
+        reading at the offset `enough`."""
+        next_entry = 0
+        if self.last_entry.segment == segment.number:
+            next_entry = self.last_entry.entry + 1
+        ledger = await self.open_ledger(segment)
+        end = None
+        with suppress(NoSuchEntryError, NoSuchLedgerError):  # there are no more entries
+            while end is None or end < enough:
+                entries = await ledger.batch_read_unconfirmed(next_entry, max_count=MAX_READ_ENTRIES)
+                next_entry = entries[-1].entry_id + 1
+                end = _offset_after(segment, entries[-1])
+        return end
+
+    # --- finding an offset's segment ---
+
+    async def segment_with(self, offset: int) -> SegmentMetadata:
+        """Return the segment that holds an offset, or the one before it if the offset is lost."""
+        segment = await self._known_segment_with(offset)
+        if segment is None:
+            await self.refresh()
+            segment = await self._known_segment_with(offset)
+        if segment is None:
+            raise StreamStateError(f"no segment holds offset {offset}; run `bookkeeper stream verify`")
+        return segment
+
+    async def _known_segment_with(self, offset: int) -> SegmentMetadata | None:
+        """Like `segment_with`, but return None instead of listing the segments again."""
+        while self.segments and self.segments[-1].ledger_id != self._codec_read_at:
+            await self._load_codec(self.segments)  # first: an open segment may be completed during an await
+        await self._load_omitted(offset)
+        segment = self._last_starting_by(offset)
+        if segment is None:
+            return None
+        if segment.completed and offset < end_offset(segment):
+            return segment
+        if not segment.completed and segment.number == self.last_entry.segment:
+            return segment
+        if self._omitted_at(offset) is not None and await self.lost_offsets_at(offset) is not None:
+            return segment
+        return None
+
+    async def completed_segment_at(self, offset: int) -> SegmentMetadata | None:
+        """Return the completed segment that starts exactly at an offset, if one is known."""
+        with suppress(BookKeeperError):  # a read of that offset reports it
+            await self._load_omitted(offset)
+        segment = self._last_starting_by(offset)
+        if segment is not None and segment.completed and segment.sequence_id == offset:
+            return segment
+        return None
+
+    def _last_starting_by(self, offset: int) -> SegmentMetadata | None:
+        """Return the newest loaded segment that starts at or before an offset."""
+        index = bisect_right(self.segments, offset, key=_first_offset)
+        return self.segments[index - 1] if index else None
+
+    def _omitted_at(self, offset: int) -> int | None:
+        """Return the index in `segments` at which the segment with this offset is omitted, or None if it is not."""
+        index = bisect_right(self.segments, offset, key=_first_offset)
+        if not 0 < index < len(self.segments):
+            return None
+        before = self.segments[index - 1]
+        after = self.segments[index]
+        is_omitted = offset >= end_offset(before) and has_gap([before, after])
+        return index if is_omitted else None
+
+    async def _load_omitted(self, offset: int) -> None:
+        """Add the segment with this offset to `segments` if that omits it, with more of its successors each time."""
+        if self._omitted_at(offset) is None:
+            return
+        async with self._refreshing:
+            index = self._omitted_at(offset)
+            if index is None:
+                return
+            older = self.segments[:index]
+            newer = self.segments[index:]
+            found = with_offsets(await self.stream.history.at_sequence_id(offset, ahead=len(self.segments)))
+            between = [
+                each for each in found if older[-1].last_number < each.number and each.last_number < newer[0].number
+            ]
+            self.segments = [*older, *between, *newer]
+
+    async def lost_offsets_at(self, offset: int) -> range | None:
+        """Return the range of lost offsets that includes this one, if any. Each is logged when it is first found."""
+        if offset < self.start:
+            return None
+        is_known = any(offset in each for each in self._lost)
+        if not is_known:
+            for gap in await self.stream.history.gaps():
+                if gap not in self._lost:
+                    self._lost.append(gap)
+                    text = "consumers of %s skip the offsets %d to %d, which were deleted before they were offloaded"
+                    log.warning(text, self.name, gap[0], gap[-1])
+        return next((each for each in self._lost if offset in each), None)
+
+    async def open_ledger(self, segment: SegmentMetadata) -> LedgerReader:
+        """Return a reader of a segment's ledger. The log keeps the latest one open, so the caller must not close it."""
+        if self._ledger is not None and self._ledger.segment == segment:
+            return self._ledger.reader
+        reader = await self.stream.segments.open(segment)
+        await self._replace_ledger(_OpenLedger(segment, reader))
+        if self._closed:
+            await self._replace_ledger(None)
+        return reader
+
+    async def _replace_ledger(self, ledger: _OpenLedger | None) -> None:
+        """Replace the cached ledger reader and close the old one, which does not affect its reads in flight."""
+        old = self._ledger
+        self._ledger = ledger
+        if old is not None:
+            await old.reader.close()
+
+    # --- queries ---
+
+    async def position_at(self, offset: int) -> DLSN:
+        """Convert an offset in the log's range to a position."""
+        await self._load_omitted(offset)
+        segments: Sequence[SegmentMetadata] = self.segments
+        if self._omitted_at(offset) is not None:
+            segments = await self.stream.history.segments()
+        return await position_of(self.stream.history, with_offsets(segments), offset)
+
+    async def find_time(self, ms: int) -> tuple[int, int] | None:
+        """Return the offset and time of the first visible record whose time is at least `ms`, if any."""
+        return await find_offset_at_time(self.stream.history, self.segments, ms)
+
+    async def find_latest_time(self, flushed_txid: int) -> tuple[int, int] | None:
+        """Return the offset and time of the first record with the highest time, given the writer's last txid or 0."""
+        last_txid = max([flushed_txid, *(each.last_txid for each in self.segments[-2:])])
+        return await find_offset_at_latest_time(self.stream.history, self.segments, last_txid)
+
+    async def end_of_epoch(self, epoch: int, current: int) -> int | None:
+        """Return the offset of the first record of a later leader epoch, or None if there is none."""
+        return await end_of_epoch(self.stream.history, self.segments, epoch, current)
+
+    async def epoch_at(self, offset: int) -> int:
+        return self.epoch_of(await self.segment_with(offset))
+
+    async def stamp_at(self, offset: int) -> int:
+        return stamp(await self.segment_with(offset), offset)
+
+    def epoch_of(self, segment: SegmentMetadata) -> int:
+        """Return the leader epoch with which a segment's records are served."""
+        return min(epoch_of(segment.ledger_id), self._epoch.value)
+
+    async def producer_state(self, now_ms: int) -> tuple[bytes | None, bool]:
+        """Return the snapshot of the idempotent producers' state if there is one, and else whether one may have been
+        deleted. All segments must be completed."""
+        segments = self.ledger_segments
+        if not _has_broker_segment(segments):
+            segments = await self.all_ledger_segments()
+        snapshot = await self.stream.producers.load(segments, now_ms)
+        if snapshot is not None:
+            return snapshot, False
+        if _has_broker_segment(segments):
+            log.info("%s: the producer state was deleted with its segment", self.name)
+            return None, True
+        has_deleted_segments = bool(segments) and segments[0].number > 1
+        return None, has_deleted_segments
+
+    async def all_ledger_segments(self) -> Sequence[SegmentMetadata]:
+        """Return `ledger_segments` with any older ones that it omits."""
+        newest = self.ledger_segments
+        if not omits_older(newest):
+            return newest
+        stored = await self.stream.segments.load()
+        older = [each for each in stored.segments if each.number < newest[0].number]
+        return _followed_by(older, newest)
+
+    async def completed_size(self) -> CompletedSize:
+        """Return the size of the completed segments. The result is cached until the segment list changes."""
+        version = self._list_version
+        if version != self._sized_version:
+            completed = [each for each in await self.all_ledger_segments() if each.completed]
+            newest_segment = completed[-1].last_number if completed else -1
+            self._completed_size = CompletedSize(await self._size_of(completed), newest_segment)
+            self._sized_version = version
+        return self._completed_size
+
+    async def _size_of(self, completed: Sequence[SegmentMetadata]) -> int:
+        """Return the bytes in the ledgers of these segments. Asks the store only for those that it has not seen."""
+        recorded: dict[int | None, int] = {}
+        unrecorded: list[int] = []
+        for segment in completed:
+            may_be_deleted = segment.truncation is Truncation.TRUNCATED
+            if segment.stored_bytes is not None and not may_be_deleted:
+                recorded[segment.stored_ledger_id] = segment.stored_bytes
+            elif segment.stored_ledger_id is not None:
+                unrecorded.append(segment.stored_ledger_id)
+
+        sizes = {each: self._ledger_sizes[each] for each in unrecorded if each in self._ledger_sizes}
+        self._ledger_sizes = sizes
+
+        async def read_size(ledger_id: int) -> None:
+            sizes[ledger_id] = await self._context.ledgers.size(ledger_id)
+
+        unknown = [each for each in unrecorded if each not in sizes]
+        await gather_bounded(read_size, unknown, CONCURRENT_SIZES)
+        return sum(recorded.values()) + sum(sizes.values())
+
+
+def end_offset(segment: SegmentMetadata) -> int:
+    """Return the offset after a completed segment. For an open segment, this is its first offset."""
+    return segment.sequence_id + segment.records
+
+
+def _first_offset(segment: SegmentMetadata) -> int:
+    return segment.sequence_id
+
+
+def _offset_after(segment: SegmentMetadata, entry: LedgerEntry) -> int:
+    return segment.sequence_id + decode_stored(segment, entry).positions[-1]
+
+
+def _has_broker_segment(segments: Sequence[SegmentMetadata]) -> bool:
+    return any(each.status & PRODUCER_STATE for each in segments)
+
+
+def _open_native_segment(segments: Sequence[SegmentMetadata]) -> SegmentMetadata | None:
+    """Return the newest segment if it is open, and its writer is not a broker."""
+    if not segments:
+        return None
+    newest = segments[-1]
+    if newest.completed or newest.status & PRODUCER_STATE:
+        return None
+    return newest
+
+
+def _followed_by(older: list[SegmentMetadata], newest: Sequence[SegmentMetadata]) -> list[SegmentMetadata]:
+    """Join two lists of segments that may overlap. Where they do, the first one counts."""
+    if not older:
+        return list(newest)
+    return older + [each for each in newest if each.number > older[-1].last_number]
+
+
+def _continued(earlier: Sequence[SegmentMetadata], newest: Sequence[SegmentMetadata]) -> Sequence[SegmentMetadata]:
+    """Return the completed segments of an earlier list, followed by the later ones of `newest`.
+
+    The result is empty if more than one segment has started since, and the caller must then load the whole list. That
+    keeps the list short, and bounds the delay of a truncation of offloaded segments, which no listing shows.
+    """
+    if not earlier or not newest:
+        return []
+    new_segments = newest[-1].number - earlier[-1].last_number
+    if new_segments > 1:
+        return []
+    completed = [each for each in earlier if each.completed]
+    return _followed_by(completed, newest)
+
+
+def _lacks_records(segments: Sequence[SegmentMetadata], earlier: Sequence[SegmentMetadata], end: int) -> bool:
+    """Return whether a stream has lost records below offset `end` since it had the segment list `earlier`."""
+    if not segments:
+        return end > 0
+    if segments[-1].completed and end_offset(segments[-1]) < end:
+        return True
+    for old in earlier[-2:]:  # recovery may have dropped a segment that was open
+        had_open_records = not old.completed and old.sequence_id < end
+        has_expired = old.sequence_id < segments[0].sequence_id
+        if not had_open_records or has_expired:
+            continue
+        is_still_listed = any(each.holds(old) for each in reversed(segments))
+        if not is_still_listed:
+            return True
+    return False
+
+
+def _compacted_end(segments: Sequence[SegmentMetadata]) -> int:
+    """Return the offset after the newest segment that compaction has rewritten. Omitted segments count as rewritten."""
+    successor: SegmentMetadata | None = None
+    for segment in reversed(segments):
+        if successor is not None and has_gap([segment, successor]):
+            return successor.sequence_id
+        is_rewritten = segment.survivors is not None
+        if is_rewritten:
+            return end_offset(segment)
+        successor = segment
+    return 0
