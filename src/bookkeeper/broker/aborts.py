@@ -15,8 +15,8 @@ from ..topics.topic import OFFSETS_TOPIC
 from ..topics.transactions.aborts import NOTHING, Aborts, Span, stream_of
 from .groups.coordinator import Coordinators
 from .partitions.registry import Partitions
+from .partitions.shared import Shared
 from .repeating import repeat
-from .shared import Shared
 
 CONCURRENT_PARTICIPANTS = 16
 

@@ -25,8 +25,8 @@ from ..topics.reports import BrokerReport, BrokerReports
 from ..types import BookieId
 from .groups.coordinator import Coordinators
 from .partitions.registry import Partitions
+from .partitions.shared import Shared
 from .repeating import repeat
-from .shared import Shared
 
 log = logging.getLogger(__name__)
 

@@ -43,9 +43,9 @@ from .network.messages import VERSIONS, snake_case
 from .partitions.cleaner import Cleaner
 from .partitions.registry import Partitions
 from .partitions.retention import Retention
+from .partitions.shared import Shared
 from .principals import MappingRules
 from .repeating import repeat
-from .shared import Shared
 from .stats import Traffic
 
 log = logging.getLogger(__name__)

@@ -21,6 +21,7 @@ from ..streams.policies.quorums import MinQuorums, min_quorums_in
 from ..streams.policies.writing import LARGEST_BODY, WritePolicy
 from ..streams.retention.policies import StreamPolicy
 from ..streams.stream import Confirm, Stream
+from ..streams.writing.accumulator import OpenSegment as OpenSegment
 from ..streams.writing.packing import EncodedEntry
 from ..streams.writing.writer import StreamWriter
 from .deletions import LOCK_SECONDS

@@ -18,7 +18,7 @@ from ..groups.coordinator import Coordinators
 from ..groups.patterns import matching
 from ..network.messages import Message, Request
 from ..network.pacing import paced
-from ..shared import Shared
+from ..partitions.shared import Shared
 from .groups import MAX_GROUP_ID, MAX_SUBSCRIPTION_BYTES, for_groups
 
 _CONSUMER_MEMBER_TYPE = 1

@@ -13,7 +13,7 @@ from ..errors import Code, KafkaError
 from ..network.messages import Message, Request
 from ..network.pacing import paced
 from ..partitions.registry import Partitions
-from ..shared import Shared
+from ..partitions.shared import Shared
 from ..stats import Traffic
 from .fetch_collector import READ_COMMITTED, FetchCollector, PartitionFetch
 from .fetch_sessions import FetchSessions, Session, Slot, is_incremental

@@ -27,7 +27,7 @@ from ..partitions.batch_reader import Batches
 from ..partitions.offsets import is_out_of_range
 from ..partitions.partition import Partition
 from ..partitions.registry import Partitions
-from ..shared import Shared
+from ..partitions.shared import Shared
 from ..stats import Traffic
 from .fetch_sessions import Session, Slot
 

@@ -32,7 +32,7 @@ from ..groups.coordinator import Coordinator, Coordinators
 from ..groups.group import Group, GroupState
 from ..network.messages import Message, Request
 from ..network.pacing import gather_paced, paced
-from ..shared import Shared
+from ..partitions.shared import Shared
 from .topics import reachable_brokers
 
 MAX_SUBSCRIPTION_BYTES = 1 << 20

@@ -11,7 +11,7 @@ from ..partitions import offsets
 from ..partitions.offsets import TimedOffset
 from ..partitions.partition import Partition
 from ..partitions.registry import Partitions
-from ..shared import Shared
+from ..partitions.shared import Shared
 from .fetch_collector import READ_COMMITTED
 from .partition_requests import PartitionFinder, serve_partitions
 

@@ -18,7 +18,7 @@ from ..network.messages import Message, Request
 from ..network.pacing import ELEMENTS_PER_ITERATION
 from ..partitions.partition import Partition
 from ..partitions.registry import Partitions
-from ..shared import Shared
+from ..partitions.shared import Shared
 from ..stats import Traffic
 from .redirects import Redirects
 from .retries import RETRIABLE, Attempt, ExpectedRetries

@@ -14,7 +14,7 @@ from ..network.pacing import gather_paced
 from ..partitions.deletion import delete_records
 from ..partitions.offsets import stored_size
 from ..partitions.registry import Partitions
-from ..shared import Shared
+from ..partitions.shared import Shared
 from .partition_requests import CONCURRENT_PARTITIONS, PartitionFinder, serve_partitions
 
 

@@ -30,7 +30,7 @@ from ..encoding import wire
 from ..errors import CloseConnection, Code, KafkaError, kafka_error
 from ..network.messages import Message, Request
 from ..network.pacing import gather_paced, paced
-from ..shared import Shared
+from ..partitions.shared import Shared
 
 log = logging.getLogger(__name__)
 

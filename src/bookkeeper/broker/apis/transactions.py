@@ -20,7 +20,7 @@ from ..groups.coordinator import Coordinator, Coordinators
 from ..network.messages import Message, Request
 from ..network.pacing import gather_paced, paced
 from ..partitions.registry import Partitions
-from ..shared import Shared
+from ..partitions.shared import Shared
 from .groups import MAX_GROUP_ID
 
 TRANSACTIONAL_ID = ResourceType.TRANSACTIONAL_ID

@@ -40,8 +40,8 @@ from ...topics.transactions.losses import load_log
 from ..errors import Code, KafkaError
 from ..partitions.outages import Outage
 from ..partitions.partition import UNWRITABLE_SECONDS
+from ..partitions.shared import Shared
 from ..repeating import repeat
-from ..shared import Shared
 from .consumer_group import FIRST_EPOCH, ConsumerGroup
 from .group import Group
 

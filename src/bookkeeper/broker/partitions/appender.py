@@ -20,15 +20,14 @@ from ...streams.formats.producers import BatchMarker
 from ...streams.formats.records import CONTROL, END_TXID, encode_record
 from ...streams.formats.transactions import TransactionKey, stamp_in_ledger
 from ...streams.formats.transcode import EntryBuilder, value_prefixes
-from ...streams.writing.accumulator import OpenSegment
 from ...topics.admission import cannot_store_keys
 from ...topics.partition_log import PartitionLog
-from ...topics.partition_writer import Entry, PartitionWriter
+from ...topics.partition_writer import Entry, OpenSegment, PartitionWriter
 from ...topics.transactions.stable import StableOffset
 from ..encoding.produced import ProducedBatch
 from ..errors import Code, KafkaError, kafka_error
-from ..shared import Shared
 from .producers import ProducerTable
+from .shared import Shared
 
 ENTRY_BYTES = 256 << 10
 

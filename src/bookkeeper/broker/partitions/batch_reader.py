@@ -11,11 +11,11 @@ from typing import NamedTuple
 
 from ...errors import BookKeeperError
 from ...streams.formats.kafka_header import extend_batch
-from ...topics.partition_log import PartitionLog
+from ...topics.partition_log import PartitionLog, end_offset
 from ...topics.partition_reader import PartitionReader
 from ..encoding.batches import control_batch, empty_batch
-from ..shared import Shared
 from .backlog import BatchCollector, ReadOptions
+from .shared import Shared
 
 FILL_SECONDS = 0.25
 """After this time, a read that has records takes no further step."""
@@ -42,8 +42,8 @@ class _Step(NamedTuple):
     """The offset after the last record in `batches`, or 0 if there is none."""
     is_full: bool
     """Whether records were read that did not fit."""
-    is_sequential: bool
-    """Whether it continued a recent read, so that the next entries are being read ahead."""
+    has_read_ahead: bool
+    """Whether the segment has further entries, and those are being read ahead."""
 
 
 class BatchReader:
@@ -115,7 +115,9 @@ class BatchReader:
         if read.entry_count:
             self._stored_share = collector.stored_share
         next_is_aborted = not read.visibility.shows(next_offset)  # the next read skips those, however many they are
-        if read.is_sequential and not next_is_aborted:
+        is_at_segment_end = read.segment.completed and next_offset >= end_offset(read.segment)
+        has_read_ahead = read.is_sequential and not next_is_aborted and not is_at_segment_end
+        if has_read_ahead:
             self._reader.read_ahead(read, int(options.max_bytes * self._stored_share))
 
         batches = collector.finish()
@@ -126,7 +128,7 @@ class BatchReader:
             next_offset=next_offset,
             records_end=collector.records_end,
             is_full=collector.full,
-            is_sequential=read.is_sequential,
+            has_read_ahead=has_read_ahead,
         )
 
     async def _is_worth_another_step(self, step: _Step, has_room: bool) -> bool:
@@ -135,7 +137,7 @@ class BatchReader:
             return False
         if has_room and _expected_compression(step) > 1:
             return True
-        if has_room and step.is_sequential and not step.is_full:
+        if has_room and step.has_read_ahead and not step.is_full:
             return True
         next_segment = await self._log.completed_segment_at(step.next_offset)
         if next_segment is None:

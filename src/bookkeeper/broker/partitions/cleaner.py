@@ -16,9 +16,9 @@ from ...runtime.steps import one_by_one
 from ...topics.partition_maintenance import PartitionMaintenance
 from ...topics.topic import Topic
 from ..repeating import repeat
-from ..shared import Shared
 from .registry import Partitions
 from .schedules import Schedule, Schedules
+from .shared import Shared
 
 log = logging.getLogger(__name__)
 

@@ -21,11 +21,11 @@ from ...topics.transactions.aborts import Span, hide_unattended
 from ...topics.transactions.stable import StableOffset
 from ..errors import Code, KafkaError
 from ..repeating import repeat
-from ..shared import Shared
 from .appender import Appender, load_producers
 from .batch_reader import BatchReader
 from .outages import Outage
 from .producers import ProducerTable
+from .shared import Shared
 
 log = logging.getLogger(__name__)
 

@@ -13,9 +13,9 @@ from ...topics.topic import State as TopicState
 from ..encoding.produced import ProducedBatch
 from ..errors import Code, KafkaError
 from ..repeating import repeat
-from ..shared import Shared
 from .appender import Outcome
 from .partition import Partition
+from .shared import Shared
 from .turns import CONCURRENT_WRITERS
 from .writer_manager import WriterManager
 

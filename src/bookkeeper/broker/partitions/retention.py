@@ -20,9 +20,9 @@ from ...topics.archive_checks import respond_to_checks
 from ...topics.partition_maintenance import PartitionMaintenance
 from ...topics.topic import Topic
 from ..repeating import repeat
-from ..shared import Shared
 from .registry import Partitions
 from .schedules import Schedule, Schedules
+from .shared import Shared
 
 log = logging.getLogger(__name__)
 

@@ -26,9 +26,9 @@ from ...topics.transactions.rules import Producer, Refused, admit
 from ..encoding.produced import ProducedBatch
 from ..errors import Code, KafkaError, kafka_error
 from ..repeating import repeat
-from ..shared import Shared
 from .appender import Appender, Outcome
 from .partition import Partition
+from .shared import Shared
 from .turns import Turn
 from .waiting import WaitingBatches
 

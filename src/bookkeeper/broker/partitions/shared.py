@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from .. import Namespace
-from ..runtime import Runtime
-from ..topics.archive_cursors import ArchiveCursors
-from ..topics.transactions.following import NoticeFollower
-from .cluster.producer_ids import ProducerIds
-from .cluster.view import Cluster
-from .config import BrokerConfiguration
-from .memory import Pool, TailCache
-from .partitions.turns import Turns
+from ... import Namespace
+from ...runtime import Runtime
+from ...topics.archive_cursors import ArchiveCursors
+from ...topics.transactions.following import NoticeFollower
+from ..cluster.producer_ids import ProducerIds
+from ..cluster.view import Cluster
+from ..config import BrokerConfiguration
+from ..memory import Pool, TailCache
+from .turns import Turns
 
 
 @dataclass(frozen=True, slots=True)
