@@ -93,7 +93,7 @@ PRIVATE_USES_ALLOWED = {
     # The blocking reader takes buffered records on the caller's thread, without a round trip to the event loop.
     "sync/streams.py": "_closes _continues _cursor _iteration_ended _parsed _ready _right _stop_prefetching _wait_for",
     # Streams need operations that the ledger client does not offer to applications.
-    "streams/segments/ledgers.py": "_check_open _create_writer _metadata",
+    "streams/ledgers.py": "_check_open _create_writer _metadata",
     "streams/reading/lost.py": "_context _digest",
     # The commands and restores need operations that streams and topics do not offer to applications.
     "namespace/tools/management.py": "_delete _for_query",

@@ -11,7 +11,7 @@ import pytest
 from bookkeeper.client.adds.states import WRITER_TRANSITIONS, WriterEvent, WriterState
 from bookkeeper.client.wire.states import CONNECTION_TRANSITIONS, ConnectionEvent, ConnectionState
 from bookkeeper.runtime.transitions import ImpossibleTransitionError, Transitions
-from bookkeeper.streams.names.allocation import ALLOCATION, Event, Phase
+from bookkeeper.streams.catalog.allocation import ALLOCATION, Event, Phase
 
 MACHINES = [
     pytest.param(WRITER_TRANSITIONS, WriterState, WriterEvent, {WriterState.OPEN, WriterState.UNABLE}, id="writer"),

@@ -128,7 +128,7 @@ if TYPE_CHECKING:
     )
     from .streams.formats.codec import Compression as Compression
     from .streams.formats.keyed import Codec as Codec, KeyedRecord as KeyedRecord
-    from .streams.segments.ledgers import Replication as Replication
+    from .streams.ledgers import Replication as Replication
     from .streams.maintenance import Maintained as Maintained
     from .namespace.namespace import Namespace as Namespace
     from .streams.operations import Position as Position, StreamInfo as StreamInfo
@@ -138,7 +138,7 @@ if TYPE_CHECKING:
     from .streams.policies.writing import Visibility as Visibility, WritePolicy as WritePolicy
     from .streams.publishing.collecting import Collected as Collected
     from .streams.publishing.drafts import SegmentDraft as SegmentDraft
-    from .streams.publishing.marker import PublishKey as PublishKey
+    from .streams.formats.sink_marker import PublishKey as PublishKey
     from .streams.publishing.publisher import Published as Published
     from .streams.publishing.staged import StagedSegment as StagedSegment, Staging as Staging
     from .streams.reading.lost import LostRecords as LostRecords
@@ -221,7 +221,7 @@ _LAZY = {
     ),
     "streams.formats.codec": "Compression",
     "streams.formats.keyed": "Codec KeyedRecord",
-    "streams.segments.ledgers": "Replication",
+    "streams.ledgers": "Replication",
     "streams.maintenance": "Maintained",
     "namespace.namespace": "Namespace",
     "streams.operations": "Position StreamInfo",
@@ -231,7 +231,7 @@ _LAZY = {
     "streams.policies.writing": "Visibility WritePolicy",
     "streams.publishing.collecting": "Collected",
     "streams.publishing.drafts": "SegmentDraft",
-    "streams.publishing.marker": "PublishKey",
+    "streams.formats.sink_marker": "PublishKey",
     "streams.publishing.publisher": "Published",
     "streams.publishing.staged": "StagedSegment Staging",
     "streams.reading.lost": "LostRecords",

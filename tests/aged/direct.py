@@ -15,6 +15,8 @@ from bookkeeper.metadata.stores.records.ledgers import ID_COUNTER, ledger_key, n
 from bookkeeper.metadata.stores.records.store import Table
 from bookkeeper.metadata.tree import Write
 from bookkeeper.protocol.digest import digest_for
+from bookkeeper.streams.catalog.paging import create_page
+from bookkeeper.streams.catalog.paths import encode_number
 from bookkeeper.streams.compaction.writing import SurvivorWriter
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.formats.blocks import Block
@@ -24,11 +26,9 @@ from bookkeeper.streams.formats.members import Member
 from bookkeeper.streams.formats.records import CONTROL, CONTROL_PAYLOAD, encode_record, encode_records
 from bookkeeper.streams.formats.segment import PRODUCER_STATE, TIME_CONFIRMED, SegmentMetadata, Survivors
 from bookkeeper.streams.formats.stored import StoredRecords
-from bookkeeper.streams.names.paths import encode_number
+from bookkeeper.streams.ledgers import DIGEST, MARK
 from bookkeeper.streams.publishing.drafts import UNSTAMPED
 from bookkeeper.streams.retention.merge_choice import joined
-from bookkeeper.streams.retention.paging import create_page
-from bookkeeper.streams.segments.ledgers import DIGEST, MARK
 from bookkeeper.streams.stream import Stream
 from bookkeeper.types import LedgerState
 from tests.support.segments import segment_store

@@ -21,7 +21,7 @@ from unittest import mock
 
 from bookkeeper import MergingPolicy, StreamPolicy
 from bookkeeper.streams.formats.keyed import encode_keyed
-from bookkeeper.streams.publishing.marker import PublishKey
+from bookkeeper.streams.formats.sink_marker import PublishKey
 from bookkeeper.topics.catalog import Topics
 from tests.simulator.workloads.broker.client import KafkaRecord, encode_batch
 

@@ -12,8 +12,8 @@ from bookkeeper.spark.errors import StreamLossError
 from bookkeeper.spark.streaming.offsets import STREAMS as KIND
 from bookkeeper.spark.streaming.offsets import Offset
 from bookkeeper.streams.dlsn import DLSN
-from bookkeeper.streams.names import windows
 from bookkeeper.streams.reading.starts import SequenceId, TxId
+from bookkeeper.streams.segments import windows
 from bookkeeper.topics.offsets import stream_offsets
 from bookkeeper.web.messages import Request
 from tests.simulator.workloads.broker.client import decode_batches

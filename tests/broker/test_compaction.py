@@ -15,7 +15,7 @@ import pytest
 
 import bookkeeper
 from bookkeeper.runtime.ports import free_port
-from bookkeeper.streams.compaction.ledgers import unreferenced
+from bookkeeper.streams.catalog.compaction_ledgers import unreferenced
 from bookkeeper.testing import EmbeddedCluster
 from bookkeeper.topics.catalog import Topics
 from bookkeeper.topics.members import read_brokers

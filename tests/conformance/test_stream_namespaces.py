@@ -25,12 +25,12 @@ from bookkeeper.metadata.tree import Operation, Written
 from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.errors import EndOfStreamError, TransmitError, TruncatedError
-from bookkeeper.streams.names.segments import paging_threshold
+from bookkeeper.streams.ledgers import Replication
 from bookkeeper.streams.policies.writing import Visibility, WritePolicy
 from bookkeeper.streams.reading.reader import EARLIEST, LATEST, TxId
 from bookkeeper.streams.retention.choice import RetentionMode, RetentionPolicy
 from bookkeeper.streams.retention.policies import StreamPolicy
-from bookkeeper.streams.segments.ledgers import Replication
+from bookkeeper.streams.segments.listing import paging_threshold
 from bookkeeper.types import DigestType
 from tests.support.dying_tree import DyingTree, Killed, Life, lives
 from tests.support.fake_bookie import fake_cluster

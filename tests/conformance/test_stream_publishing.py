@@ -19,8 +19,8 @@ from bookkeeper.errors import (
 from bookkeeper.metadata.tree import RecordTree, TransactionLimits
 from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.streams.errors import EndOfStreamError, EpochConflictError, StagingLostError, TxidOrderError
+from bookkeeper.streams.formats.sink_marker import PublishKey
 from bookkeeper.streams.publishing.drafts import SegmentDraft
-from bookkeeper.streams.publishing.marker import PublishKey
 from bookkeeper.streams.publishing.publisher import Published
 from bookkeeper.streams.publishing.staged import Staging
 from bookkeeper.streams.reading.reader import Record

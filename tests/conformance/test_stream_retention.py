@@ -10,14 +10,14 @@ import pytest
 from bookkeeper.errors import StreamMetadataError, StreamNotFoundError
 from bookkeeper.metadata.tree import RecordTree, TransactionLimits
 from bookkeeper.runtime.real import RealRuntime
+from bookkeeper.streams.catalog import namespaces
+from bookkeeper.streams.catalog.locks import LogLock
+from bookkeeper.streams.catalog.paths import LogPaths, completed_name, inprogress_name
+from bookkeeper.streams.catalog.streams import Logs
+from bookkeeper.streams.catalog.truncation_mark import load_mark
 from bookkeeper.streams.dlsn import DLSN, LOWER_BOUND
 from bookkeeper.streams.formats.segment import SegmentMetadata, Truncation, decode_segment, encode_segment
-from bookkeeper.streams.names import namespaces
-from bookkeeper.streams.names.lock import LogLock
-from bookkeeper.streams.names.logs import Logs
-from bookkeeper.streams.names.paths import LogPaths, completed_name, inprogress_name
 from bookkeeper.streams.retention.choice import RetentionMode, RetentionPolicy
-from bookkeeper.streams.retention.mark import load_mark
 from bookkeeper.streams.retention.truncation import Truncation as Truncating
 from tests.support.dying_tree import DyingTree, Killed, Life, lives
 from tests.support.metadata_stores import StoreUnderTest

@@ -32,14 +32,14 @@ from bookkeeper.metadata.api import ANY, MetadataDriver
 from bookkeeper.metadata.stores.zookeeper import ZooKeeperDriver
 from bookkeeper.metadata.tree import Create, Delete, Node, RecordTree
 from bookkeeper.runtime.real import RealRuntime
-from bookkeeper.streams.names import namespaces
-from bookkeeper.streams.names.allocation import LedgerAllocator, Phase
-from bookkeeper.streams.names.head import LogHead
-from bookkeeper.streams.names.lock import LockState, LogLock
-from bookkeeper.streams.names.logs import LogRecords, Logs
-from bookkeeper.streams.names.namespaces import NamespaceSettings
-from bookkeeper.streams.names.paths import completed_name, inprogress_name, names_of_interest_to_a_writer
-from bookkeeper.streams.names.segments import SegmentCodec, SegmentList
+from bookkeeper.streams.catalog import namespaces
+from bookkeeper.streams.catalog.allocation import LedgerAllocator, Phase
+from bookkeeper.streams.catalog.locks import LockState, LogLock
+from bookkeeper.streams.catalog.namespaces import NamespaceSettings
+from bookkeeper.streams.catalog.paths import completed_name, inprogress_name, names_of_interest_to_a_writer
+from bookkeeper.streams.catalog.segments import LogHead
+from bookkeeper.streams.catalog.streams import LogRecords, Logs
+from bookkeeper.streams.segments.listing import SegmentCodec, SegmentList
 from tests.support.metadata_stores import StoreUnderTest
 from tests.support.waiting import until
 

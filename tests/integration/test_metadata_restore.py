@@ -26,9 +26,9 @@ from bookkeeper.metadata.stores.identity import ClusterMismatch
 from bookkeeper.metadata.stores.memory import StoreFaults
 from bookkeeper.metadata.tree import Create, Delete
 from bookkeeper.runtime.real import RealRuntime
+from bookkeeper.streams.catalog.paths import LogPaths
 from bookkeeper.streams.formats.binding import Binding, decode_binding, encode_binding
-from bookkeeper.streams.names.paths import LogPaths
-from bookkeeper.streams.segments.ledgers import Replication
+from bookkeeper.streams.ledgers import Replication
 from bookkeeper.types import LedgerState
 from tests.support.bookie import running_bookie
 from tests.support.metadata_stores import ledger

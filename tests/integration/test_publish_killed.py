@@ -20,9 +20,9 @@ import bookkeeper
 from bookkeeper.metadata import LedgerMetadata, open_driver
 from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.runtime.real import RealRuntime
+from bookkeeper.streams.formats.sink_marker import PublishKey, State
 from bookkeeper.streams.publishing import publisher
 from bookkeeper.streams.publishing.drafts import SegmentDraft
-from bookkeeper.streams.publishing.marker import PublishKey, State
 from bookkeeper.streams.publishing.publisher import SEGMENTS_PER_TRANSACTION, Publisher
 from bookkeeper.testing import EmbeddedCluster
 from bookkeeper.types import BookieId, LedgerState

@@ -19,8 +19,8 @@ import bookkeeper
 from bookkeeper.metadata.cluster_state.access_copies import AccessCopyRecords
 from bookkeeper.metadata.cluster_state.roll_forward import ACCESS, RollForwardRecords
 from bookkeeper.metadata.stores.records.store import RoleRefused
+from bookkeeper.streams.catalog.receipts import RECEIPT_KEY
 from bookkeeper.streams.formats.label import Action, Decision
-from bookkeeper.streams.segments.receipts import RECEIPT_KEY
 from tests.chaos.process import until
 from tests.support.joined import joined_cluster
 

@@ -8,8 +8,8 @@ from bookkeeper.broker.groups import coordinator
 from bookkeeper.broker.partitions import appender, partition, producers
 from bookkeeper.client.adds.waiters import Confirmations
 from bookkeeper.metadata.transactions import TreeTransaction
+from bookkeeper.streams.ledgers import StreamLedgers
 from bookkeeper.streams.producer_state import StoredProducers
-from bookkeeper.streams.segments.ledgers import StreamLedgers
 from bookkeeper.streams.writing import segment_writer
 from bookkeeper.topics import lists
 from tests.simulation.topic_races import Case, run_case

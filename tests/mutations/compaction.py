@@ -2,9 +2,9 @@
 
 import math
 
+from bookkeeper.streams.catalog.compaction_ledgers import Leftover, Leftovers
 from bookkeeper.streams.compaction import compactor, marking, writing
 from bookkeeper.streams.compaction.choice import Choice
-from bookkeeper.streams.compaction.ledgers import Leftover, Leftovers
 from bookkeeper.streams.reading.compacted import CompactedSegment
 from bookkeeper.streams.retention.truncation import Truncation
 

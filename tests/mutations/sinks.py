@@ -15,11 +15,11 @@ from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.spark.writing import committing, tasks
 from bookkeeper.spark.writing.appending import TaskAppender
 from bookkeeper.spark.writing.tasks import TaskResult, TaskWriter
+from bookkeeper.streams.catalog.staging import PART, Run, RunState
+from bookkeeper.streams.formats.sink_marker import Decision, Marker, PublishKey
 from bookkeeper.streams.publishing import publisher, staged
 from bookkeeper.streams.publishing.collecting import Collector
 from bookkeeper.streams.publishing.drafts import SegmentDraft
-from bookkeeper.streams.publishing.marker import Decision, Marker, PublishKey
-from bookkeeper.streams.publishing.staging import PART, Run, RunState
 from bookkeeper.streams.writing.writer import StreamWriter
 from tests.simulator.workloads.presets import exactly_once
 

@@ -12,13 +12,13 @@ import pytest
 
 from bookkeeper.metadata.tree import Write
 from bookkeeper.streams import named_segments
+from bookkeeper.streams.catalog.locks import LogLock
+from bookkeeper.streams.catalog.staging import sink_path
 from bookkeeper.streams.formats.segment import SegmentMetadata, Truncation
+from bookkeeper.streams.formats.sink_marker import encode_marker
 from bookkeeper.streams.named_segments import NamedSegments
-from bookkeeper.streams.names.lock import LogLock
 from bookkeeper.streams.publishing import publisher
-from bookkeeper.streams.publishing.marker import encode_marker
 from bookkeeper.streams.publishing.publisher import Publisher
-from bookkeeper.streams.publishing.staging import sink_path
 from bookkeeper.streams.reading import scan, segment_list
 from bookkeeper.streams.retention import truncation
 from bookkeeper.streams.segments import abandoned

@@ -14,8 +14,8 @@ import pytest
 import bookkeeper
 from bookkeeper.processes.cluster import LocalCluster
 from bookkeeper.runtime.real import RealRuntime
-from bookkeeper.streams.names.paths import SIDE_RECORDS
-from bookkeeper.streams.segments.receipts import RECEIPT_KEY
+from bookkeeper.streams.catalog.paths import SIDE_RECORDS
+from bookkeeper.streams.catalog.receipts import RECEIPT_KEY
 from bookkeeper.testing import EmbeddedCluster
 from bookkeeper.topics.requests import NewTopic, TopicRequests
 from bookkeeper.topics.topic import described_topic

@@ -13,7 +13,7 @@ from bookkeeper.metadata.cluster_state.bookie_records import cluster_directory
 from bookkeeper.metadata.cluster_state.format_level import raise_format_level
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.streams.features import Feature
-from bookkeeper.streams.publishing.marker import Marker, encode_marker
+from bookkeeper.streams.formats.sink_marker import Marker, encode_marker
 from bookkeeper.testing import EmbeddedCluster
 from tests.damage.images import scratch_directory
 from tests.support.storage import add, opened

@@ -11,11 +11,11 @@ from bookkeeper.autorecovery import manual
 from bookkeeper.errors import IllegalOpError, LockError, StreamConflictError, StreamNotFoundError
 from bookkeeper.metadata.api import ANY
 from bookkeeper.metadata.transactions import TreeTransaction
+from bookkeeper.streams.catalog.streams import Logs
 from bookkeeper.streams.clock import ClusterClock
-from bookkeeper.streams.names.logs import Logs
+from bookkeeper.streams.ledgers import StreamLedgers
 from bookkeeper.streams.retention.offloaded import Offloaded, OffloadIndex
 from bookkeeper.streams.retention.truncation import Truncation
-from bookkeeper.streams.segments.ledgers import StreamLedgers
 from bookkeeper.streams.stream import Stream
 from tests.mutations.registry import mutated
 from tests.simulator.workloads.simulation import Simulation

@@ -8,7 +8,7 @@ from bookkeeper.metadata.stores.records.groups import ChangeGroups
 from bookkeeper.metadata.stores.records.ledgers import LedgerIds
 from bookkeeper.metadata.tree import ReadBatch
 from bookkeeper.quorum.recovery import LedgerRecovery
-from bookkeeper.streams.names import shared_reads
+from bookkeeper.streams import shared_reads
 from tests.mutations.groups import GROUPED
 from tests.mutations.searches import Seeds
 from tests.simulator.runner import run_seed

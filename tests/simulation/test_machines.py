@@ -22,7 +22,7 @@ from bookkeeper.doctor.inspection import inspect_cluster
 from bookkeeper.errors import NoSuchBookie, NotEnoughBookiesError
 from bookkeeper.metadata.cluster_state.bookie_records import BookieRecords, MachineRecord
 from bookkeeper.metadata.stores.records.bookies import Discovery
-from bookkeeper.streams.segments.ledgers import Replication, StreamLedgers
+from bookkeeper.streams.ledgers import Replication, StreamLedgers
 from tests.simulator.workloads.combined.drains import read_only
 from tests.simulator.workloads.simulation import SHORT_TIMEOUTS
 

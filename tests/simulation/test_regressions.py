@@ -10,7 +10,7 @@ import asyncio
 import pytest
 
 from bookkeeper.streams.errors import StagingLostError
-from bookkeeper.streams.segments.ledgers import StreamLedgers
+from bookkeeper.streams.ledgers import StreamLedgers
 from tests.simulator.checkers.wire import BookiePromises
 from tests.simulator.workloads.presets.base import Preset
 from tests.simulator.workloads.simulation import Simulation

@@ -13,10 +13,10 @@ from bookkeeper.errors import BookKeeperError, LockError, UnsafeOperationError
 from bookkeeper.metadata.api import ANY
 from bookkeeper.metadata.cluster_state.backup_status import request_path
 from bookkeeper.metadata.cluster_state.format_level import FORMAT_LEVEL, raise_format_level
+from bookkeeper.streams.catalog.receipts import RECEIPT_KEY, Receipt
+from bookkeeper.streams.catalog.streams import Logs
 from bookkeeper.streams.formats.label import Label
-from bookkeeper.streams.names.logs import Logs
 from bookkeeper.streams.retention.policies import encode_policy
-from bookkeeper.streams.segments.receipts import RECEIPT_KEY, Receipt
 from bookkeeper.streams.settings import StreamSettings
 from bookkeeper.topics.acls import Acl, Acls, Operation, Permission, ResourceType
 from bookkeeper.topics.catalog import Topics

@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from bookkeeper import RetentionMode, RetentionPolicy
+from bookkeeper.streams.catalog.intents import RecordedLedgers
 from bookkeeper.streams.formats.segment import SegmentMetadata
 from bookkeeper.streams.retention.ages import RESOLUTION, with_safe_times, with_sighting
-from bookkeeper.streams.segments.intents import RecordedLedgers
 from tests.simulation.scenario import play
 from tests.simulator.workloads.streams.base import namespace_on
 

@@ -13,10 +13,10 @@ from bookkeeper.errors import BookKeeperError, NoSuchLedgerOnMetadataError, NotO
 from bookkeeper.metadata.api import ANY
 from bookkeeper.metadata.tree import Check, Operation, Write, Written
 from bookkeeper.streams import maintenance
-from bookkeeper.streams.names.head import LogHead
-from bookkeeper.streams.names.lock import LogLock
+from bookkeeper.streams.catalog.intents import INTENTS
+from bookkeeper.streams.catalog.locks import LogLock
+from bookkeeper.streams.catalog.segments import LogHead
 from bookkeeper.streams.policies.writing import WritePolicy
-from bookkeeper.streams.segments.intents import INTENTS
 from tests.simulation.scenario import Scenario, play
 from tests.simulator.workloads.streams.base import PATH, namespace_of
 from tests.support.dying_tree import DyingTree, Life

@@ -11,12 +11,12 @@ from bookkeeper.errors import LockError, MetadataError, NotOwnerError
 from bookkeeper.metadata.stores.memory import MemoryDriver
 from bookkeeper.metadata.tree import RecordTree
 from bookkeeper.runtime import Runtime
-from bookkeeper.streams.names import namespaces
-from bookkeeper.streams.names.allocation import LedgerAllocator
-from bookkeeper.streams.names.head import LogHead
-from bookkeeper.streams.names.lock import LogLock
-from bookkeeper.streams.names.logs import Logs
-from bookkeeper.streams.names.segments import SegmentCodec, SegmentList
+from bookkeeper.streams.catalog import namespaces
+from bookkeeper.streams.catalog.allocation import LedgerAllocator
+from bookkeeper.streams.catalog.locks import LogLock
+from bookkeeper.streams.catalog.segments import LogHead
+from bookkeeper.streams.catalog.streams import Logs
+from bookkeeper.streams.segments.listing import SegmentCodec, SegmentList
 from tests.simulator.world.cluster import SimulatedCluster
 from tests.simulator.world.world import World
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from bookkeeper.streams.names import windows
-from bookkeeper.streams.names.segments import SegmentList
+from bookkeeper.streams.segments import windows
+from bookkeeper.streams.segments.listing import SegmentList
 from tests.simulator.runner import check_seed
 from tests.simulator.workloads.options import Options
 from tests.support.scale import scaled

@@ -13,10 +13,10 @@ import pytest
 from bookkeeper.errors import BookKeeperError, ServiceUnavailable
 from bookkeeper.metadata.cluster_state.format_level import mark_new_cluster
 from bookkeeper.streams import removal
+from bookkeeper.streams.catalog.namespaces import bind
+from bookkeeper.streams.catalog.paths import SIDE_RECORDS
+from bookkeeper.streams.catalog.receipts import RECEIPT_KEY
 from bookkeeper.streams.formats.binding import Binding, encode_binding
-from bookkeeper.streams.names.namespaces import bind
-from bookkeeper.streams.names.paths import SIDE_RECORDS
-from bookkeeper.streams.segments.receipts import RECEIPT_KEY
 from bookkeeper.topics import changes, deletions
 from bookkeeper.topics.requests import NewTopic, TopicRequests
 from bookkeeper.topics.topic import described_topic

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import combinations, islice
 
-from bookkeeper.streams.names import windows
+from bookkeeper.streams.segments import windows
 
 from . import workloads
 from .checkers.history import Violation

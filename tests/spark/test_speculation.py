@@ -18,7 +18,7 @@ from pyspark.sql import SparkSession
 import bookkeeper.sync
 from bookkeeper.spark.jobs.running import map_tasks
 from bookkeeper.spark.launch import spark_session
-from bookkeeper.streams.segments.receipts import RECEIPT_KEY
+from bookkeeper.streams.catalog.receipts import RECEIPT_KEY
 from bookkeeper.tables import runner, source
 from bookkeeper.tables.storage import layout
 from tests.support.tables import FORMATS, Pipeline

@@ -13,7 +13,7 @@ from bookkeeper.ingest import checkpoint as checkpoints
 from bookkeeper.ingest.job import IngestPlan, Run
 from bookkeeper.ingest.parsing.scanning import FILE, TEXT
 from bookkeeper.spark.errors import JobError
-from bookkeeper.streams.publishing.marker import Marker
+from bookkeeper.streams.formats.sink_marker import Marker
 
 SPARK = SimpleNamespace(conf={}, sparkContext=SimpleNamespace(defaultParallelism=1))
 

@@ -1,8 +1,8 @@
 """Streams with many segments, made in the metadata store only."""
 
+from bookkeeper.streams.catalog.receipts import RECEIPT_KEY
+from bookkeeper.streams.formats.sink_marker import PublishKey
 from bookkeeper.streams.publishing.drafts import SegmentDraft, place
-from bookkeeper.streams.publishing.marker import PublishKey
-from bookkeeper.streams.segments.receipts import RECEIPT_KEY
 from tests.support.segments import segment_store
 
 

@@ -11,15 +11,15 @@ from bookkeeper.client.reader import LedgerReader
 from bookkeeper.client.writer import LedgerWriter
 from bookkeeper.errors import NotOwnerError
 from bookkeeper.metadata.tree import Create, Delete
+from bookkeeper.streams.catalog.locks import LogLock
+from bookkeeper.streams.catalog.paths import completed_name
+from bookkeeper.streams.catalog.streams import LogRecords, Logs
 from bookkeeper.streams.formats.segment import SegmentMetadata, decode_segment, encode_segment
+from bookkeeper.streams.ledgers import Replication, StreamLedgers
 from bookkeeper.streams.named_segments import NamedSegments
-from bookkeeper.streams.names.lock import LogLock
-from bookkeeper.streams.names.logs import LogRecords, Logs
-from bookkeeper.streams.names.paths import completed_name
-from bookkeeper.streams.names.segments import CODEC, SegmentList
-from bookkeeper.streams.names.windows import Focus
-from bookkeeper.streams.segments.ledgers import Replication, StreamLedgers
+from bookkeeper.streams.segments.listing import CODEC, SegmentList
 from bookkeeper.streams.segments.store import SegmentStore, StreamState
+from bookkeeper.streams.segments.windows import Focus
 from bookkeeper.types import DigestType
 
 

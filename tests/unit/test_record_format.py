@@ -17,7 +17,7 @@ from bookkeeper.metadata.cluster_state.bookie_records import BookieRecords, Gene
 from bookkeeper.metadata.cluster_state.restores import RestoreRecords
 from bookkeeper.record_format import RecordFormat, Style
 from bookkeeper.runtime.real import RealRuntime
-from bookkeeper.streams.publishing.marker import Marker, decode_marker, encode_marker
+from bookkeeper.streams.formats.sink_marker import Marker, decode_marker, encode_marker
 from bookkeeper.topics.acls import Acls
 from bookkeeper.topics.credentials import Credentials
 from bookkeeper.topics.tables import Table

@@ -41,16 +41,18 @@ from bookkeeper.metadata.ledger_metadata import LOST_ENTRIES, LedgerMetadata
 from bookkeeper.restoring import access_copy
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.streams import producer_state
+from bookkeeper.streams.catalog import staging
+from bookkeeper.streams.catalog import truncation_mark as mark
+from bookkeeper.streams.catalog.intents import Intent
+from bookkeeper.streams.catalog.namespaces import NamespaceSettings, settings_path
+from bookkeeper.streams.catalog.paths import LogPaths
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.features import Features
 from bookkeeper.streams.formats import label
+from bookkeeper.streams.formats import sink_marker as marker
 from bookkeeper.streams.formats.segment import SegmentMetadata, encode_segment
-from bookkeeper.streams.names.namespaces import NamespaceSettings, settings_path
-from bookkeeper.streams.names.paths import LogPaths
-from bookkeeper.streams.publishing import marker, staging
 from bookkeeper.streams.reading.subscriptions import SubscriberChange
-from bookkeeper.streams.retention import mark, offloaded
-from bookkeeper.streams.segments.intents import Intent
+from bookkeeper.streams.retention import offloaded
 from bookkeeper.topics import access_lists, acls, credentials, lists, members, parts, tables, topic, topic_list
 from bookkeeper.types import LedgerState
 from tests.support.bookie import METADATA_URI, init_cluster

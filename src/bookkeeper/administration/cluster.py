@@ -13,7 +13,7 @@ from ..metadata.cluster_state.bookie_records import cluster_directory
 from ..metadata.cluster_state.format_level import FORMAT_LEVEL, create_cluster, raise_format_level
 from ..metadata.members import HasNodes
 from ..namespace.opening import open_namespace
-from ..streams.names.discovery import find_namespaces
+from ..streams.namespaces.discovery import find_namespaces
 from ..topics.upgrade import check_upgrade, upgrade_namespace
 from ..types import BookieId
 from .context import Operations, check_range, operation

@@ -18,11 +18,11 @@ from ..client.client import BookKeeper
 from ..errors import BookKeeperError, ConfigurationError, NoSuchLedgerOnMetadataError, StreamNotFoundError
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..runtime.concurrency import gather_bounded
+from ..streams.ledgers import is_marked, replaceable_read_only
 from ..streams.maintenance import RECOVERED_AT_ONCE
-from ..streams.names.discovery import find_namespaces
-from ..streams.names.windows import NEWEST
-from ..streams.segments.ledgers import is_marked, replaceable_read_only
+from ..streams.namespaces.discovery import find_namespaces
 from ..streams.segments.orphans import read_intents
+from ..streams.segments.windows import NEWEST
 from ..streams.stream import Stream
 from ..types import BookieId
 

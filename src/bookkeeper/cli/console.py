@@ -14,7 +14,7 @@ from ..console.service import ConsoleOptions, serve_console
 from ..errors import ConfigurationError
 from ..metadata.tree import check_path
 from ..runtime import Runtime
-from ..streams.names.address import parse_namespace
+from ..streams.namespaces.address import parse_namespace
 from ..tables.serde.display import Display
 from ..types import is_loopback
 from . import output

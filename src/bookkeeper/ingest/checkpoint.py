@@ -28,7 +28,7 @@ from pyarrow import fs
 
 from ..spark.errors import JobError
 from ..spark.files import make_directory, publish, reach, sync_file
-from ..streams.publishing.marker import Marker
+from ..streams.formats.sink_marker import Marker
 from .kinds.rule import FileRecord, FileState
 from .query_checkpoint import query_id, stored_files
 from .reader_options import AUTO

@@ -33,8 +33,8 @@ from ..spark.session import namespace_session
 from ..spark.typed import stored_type
 from ..spark.writing.partitioning import listed_topic
 from ..spark.writing.sink_options import SinkOptions
-from ..streams.publishing.marker import Marker
-from ..streams.publishing.marker import State as PublishState
+from ..streams.formats.sink_marker import Marker
+from ..streams.formats.sink_marker import State as PublishState
 from ..streams.publishing.publisher import Publisher
 from ..streams.rows.arrow import arrow_schema
 from ..streams.rows.types import DataType

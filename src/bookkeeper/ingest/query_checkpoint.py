@@ -8,7 +8,7 @@ from pyarrow import fs
 
 from ..spark.errors import JobError
 from ..spark.files import locate
-from ..streams.publishing.marker import Marker
+from ..streams.formats.sink_marker import Marker
 from .files.listing import spark_log
 
 

@@ -17,8 +17,8 @@ from __future__ import annotations
 from functools import cached_property
 from typing import TYPE_CHECKING
 
+from ..streams.catalog.paths import KAFKA
 from ..streams.guards import Guards
-from ..streams.names.paths import KAFKA
 from ..streams.operations import Streams
 from ..streams.restore_gate import RollForward
 

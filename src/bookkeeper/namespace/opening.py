@@ -18,11 +18,11 @@ from ..runtime import Runtime
 from ..runtime.real import RealRuntime
 from ..security.profiles import ProfilePath, settings_of
 from ..streams.archive.allowed import AllowedArchives
+from ..streams.catalog.namespaces import bind, resolve
 from ..streams.formats.binding import Binding, decode_binding, encode_binding
-from ..streams.names.address import namespace_address, parse_namespace
-from ..streams.names.cluster import check_cluster, current_uri
-from ..streams.names.namespaces import bind, resolve
-from ..streams.segments.ledgers import Replication
+from ..streams.ledgers import Replication
+from ..streams.namespaces.address import namespace_address, parse_namespace
+from ..streams.namespaces.cluster import check_cluster, current_uri
 from ..streams.settings import SettingsRecord
 from .namespace import Namespace
 

@@ -30,7 +30,7 @@ from ..security.cluster_ca import CA_DAYS
 from ..security.profiles import kafka_profile, native_profile
 from ..security.secret_files import write_secret
 from ..streams.format_check import PROFILES
-from ..streams.names.discovery import find_namespaces
+from ..streams.namespaces.discovery import find_namespaces
 from ..topics.acls import WILDCARD, Acl, AclFilter, Acls, Operation, PatternType, ResourceType
 from ..topics.credentials import Credentials
 from ..topics.members import read_brokers

@@ -9,19 +9,19 @@ from itertools import chain as flatten
 from ..errors import StreamStateError
 from ..metadata.tree import Check, Create, Delete, Operation, Write
 from ..runtime.concurrency import gather_bounded
-from ..streams.compaction.ledgers import Leftovers
+from ..streams.catalog.compaction_ledgers import Leftovers
+from ..streams.catalog.pages import is_page
+from ..streams.catalog.paging import create_pages
+from ..streams.catalog.paths import completed_name, encode_number
+from ..streams.catalog.truncation_mark import NOWHERE, load_mark
 from ..streams.dlsn import DLSN
 from ..streams.formats.label import Action
 from ..streams.formats.segment import SegmentMetadata, Truncation, encode_segment
-from ..streams.names.pages import is_page
-from ..streams.names.paths import completed_name, encode_number
-from ..streams.names.segments import CODEC, SegmentList
+from ..streams.ledgers import is_unused, stores
 from ..streams.policies.compaction import CompactionPolicy
 from ..streams.reading.segment_list import retained
-from ..streams.retention.mark import NOWHERE, load_mark
 from ..streams.retention.offloaded import decode_offloaded
-from ..streams.retention.paging import create_pages
-from ..streams.segments.ledgers import is_unused, stores
+from ..streams.segments.listing import CODEC, SegmentList
 from ..streams.segments.tags import ledger_ids
 from ..streams.stream import Stream
 from .baseline import Baseline, block_of

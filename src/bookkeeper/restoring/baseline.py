@@ -13,10 +13,10 @@ from ..metadata.cluster_state.backup_file import Cluster, Cookie, Header, Ledger
 from ..metadata.formats.ledger import parse
 from ..metadata.stores.id_blocks import BLOCK_BITS
 from ..record_format import RecordFormat, Style
+from ..streams.catalog.pages import segment_records
+from ..streams.catalog.paths import IDENTIFIER
 from ..streams.formats.segment import Truncation, decode_segment
-from ..streams.names.pages import segment_records
-from ..streams.names.paths import IDENTIFIER
-from ..streams.segments.ledgers import MARK
+from ..streams.ledgers import MARK
 
 _RECEIPT = re.compile(r"/\.receipts/(\d+)/(\d+)$")
 _STAMPED = re.compile(r"/\.(config(/streams/[^/]+)?|kafka/(acls|credentials))$|/<default>/subscribers/[^/]+$")

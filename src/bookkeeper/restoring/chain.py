@@ -23,9 +23,9 @@ from ..streams.dlsn import DLSN
 from ..streams.formats.kinds import is_content
 from ..streams.formats.label import Kind, last_record
 from ..streams.formats.segment import MAX_RECORDS, NO_LEDGER, TAGGED, Cleaned, SegmentMetadata, Survivors
+from ..streams.ledgers import MAX_TRAILING_CONTROLS
 from ..streams.reading.segment_list import retained
 from ..streams.retention.policies import COMPACTION
-from ..streams.segments.ledgers import MAX_TRAILING_CONTROLS
 from ..streams.segments.store import start_sequence_id
 from ..streams.segments.tags import ledger_ids
 from .ledgers import HeldLedger, HeldLedgers

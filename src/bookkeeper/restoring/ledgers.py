@@ -38,7 +38,7 @@ from ..streams.errors import CorruptEntryError
 from ..streams.formats.entry import decode_entry
 from ..streams.formats.label import LedgerLabel
 from ..streams.formats.stored import StoredRecords
-from ..streams.segments.ledgers import is_marked
+from ..streams.ledgers import is_marked
 from ..types import LAST_ADD_CONFIRMED, BookieId, DigestType
 from .layout import as_bits, find_ensembles, lowest, named_replicas
 

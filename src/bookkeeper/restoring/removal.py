@@ -7,8 +7,8 @@ from contextlib import suppress
 from ..errors import NoSuchLedgerOnMetadataError, NoSuchRecord, StreamNotFoundError
 from ..metadata.tree import Check
 from ..streams.context import NamespaceContext
+from ..streams.ledgers import MARK, LedgerCheck, StreamLedgers
 from ..streams.retention.policies import StreamPolicy
-from ..streams.segments.ledgers import MARK, LedgerCheck, StreamLedgers
 from ..streams.stream import Stream
 
 LOCK_SECONDS = 30.0

@@ -38,17 +38,17 @@ from ..metadata.cluster_state.roll_forward import ACCESS, BASELINE, FOUND, MOVED
 from ..metadata.members import HasNodes
 from ..metadata.tree import Check
 from ..runtime.concurrency import gather_bounded
+from ..streams.catalog import receipts
+from ..streams.catalog.locks import LogLock
+from ..streams.catalog.namespaces import CLUSTER, NamespaceSettings, bind, resolve
 from ..streams.dlsn import DLSN
 from ..streams.errors import SegmentFormatError
 from ..streams.formats.binding import Binding, encode_binding
 from ..streams.formats.label import Action, Kind, Label
-from ..streams.names.lock import LogLock
-from ..streams.names.namespaces import CLUSTER, NamespaceSettings, bind, resolve
+from ..streams.ledgers import MARK, is_marked
 from ..streams.operations import Streams
 from ..streams.publishing.targets import follow_rename
 from ..streams.retention.policies import StreamPolicy
-from ..streams.segments import receipts
-from ..streams.segments.ledgers import MARK, is_marked
 from ..streams.stream import Stream, rename_stream
 from ..topics.transactions.restoring import complete_notices
 from ..types import BookieId

@@ -11,9 +11,9 @@ from itertools import filterfalse
 from typing import Any
 
 from ..errors import RecordExists
+from ..streams.catalog.namespaces import NamespaceSettings, settings_path
 from ..streams.context import NamespaceContext
 from ..streams.formats.label import Action, Kind, Label
-from ..streams.names.namespaces import NamespaceSettings, settings_path
 from ..streams.retention import policies
 from ..streams.rows.schema import SCHEMA
 from ..streams.settings import schema_in

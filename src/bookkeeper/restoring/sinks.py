@@ -13,9 +13,9 @@ from dataclasses import replace
 from ..errors import NoSuchRecord, RecordExists
 from ..metadata.tree import RecordTree
 from ..runtime.concurrency import gather_bounded
+from ..streams.catalog.staging import Run, RunState, encode_run, part_path, run_path, sink_path
 from ..streams.formats.label import Kind, Label, LedgerLabel
-from ..streams.publishing.marker import Marker, State, decode_marker, encode_marker
-from ..streams.publishing.staging import Run, RunState, encode_run, part_path, run_path, sink_path
+from ..streams.formats.sink_marker import Marker, State, decode_marker, encode_marker
 from .baseline import Baseline
 from .ledgers import HeldLedgers
 from .lineages import sightings_of

@@ -14,11 +14,11 @@ from typing import NamedTuple
 
 from ..errors import IncorrectParameterError, NotOwnerError, StreamError
 from ..runtime.concurrency import AT_ONCE, gather_bounded
+from ..streams.catalog.paths import LogPaths
 from ..streams.context import NamespaceContext
 from ..streams.dlsn import DLSN
 from ..streams.formats.label import Action, Label
 from ..streams.formats.segment import SegmentMetadata
-from ..streams.names.paths import LogPaths
 from ..streams.reading.starts import EARLIEST
 from ..streams.reading.subscriptions import Subscriptions
 from .baseline import Baseline

@@ -33,7 +33,7 @@ def uri_of(given: OptionValues, *, namespace: bool) -> str:
     from ..config import ClientConfiguration  # slow, and many of Spark's processes only parse options
     from ..metadata.uri import configured_service_uri
     from ..security.profiles import load_profile
-    from ..streams.names.address import namespace_address
+    from ..streams.namespaces.address import namespace_address
 
     try:
         cluster = configured_service_uri(load_profile(ClientConfiguration, locate(given["profile"])))

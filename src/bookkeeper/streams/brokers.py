@@ -8,7 +8,7 @@ from typing import NamedTuple
 from ..errors import StreamMetadataError
 from ..metadata.tree import RecordTree
 from ..record_format import RecordFormat
-from .names.paths import KAFKA
+from .catalog.paths import KAFKA
 
 SEQUENCE_DIGITS = 10
 

@@ -12,20 +12,20 @@ from ..metadata.transactions import TreeTransaction, transact
 from ..metadata.tree import RecordTree
 from ..runtime.tasks import overlapped
 from .archive.allowed import AllowedArchives
-from .decisions import DecisionReceipts
+from .catalog.locks import LogLock
+from .catalog.receipts import Receipts
+from .catalog.streams import Logs
+from .change_receipts import DecisionReceipts
 from .format_check import FormatCheck
 from .formats.label import Decision
-from .names.federation import Federation
-from .names.lock import LogLock
-from .names.logs import Logs
-from .names.shared_reads import SharedReads
+from .ledgers import Replication, StreamLedgers
+from .namespaces.federation import Federation
 from .policies.quorums import MinQuorums, min_quorums_in
 from .restore_gate import GateClosed, RestoreGate, RollForward
 from .retention.offloaded import OffloadIndex
 from .retention.policies import StreamPolicy, decode_policy
-from .segments.ledgers import Replication, StreamLedgers
-from .segments.receipts import Receipts
 from .settings import SettingsRecord, StreamSettings
+from .shared_reads import SharedReads
 from .transactions.notices import Notices
 
 T = TypeVar("T")

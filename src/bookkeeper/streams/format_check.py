@@ -10,8 +10,8 @@ from ..client.client import BookKeeper
 from ..errors import ConfigurationError
 from ..metadata.cluster_state.format_level import FORMAT_LEVEL, NO_LEVEL, raise_format_level, read_format_level
 from ..metadata.tree import RecordTree
-from .names.discovery import find_namespaces
-from .names.paths import KAFKA
+from .catalog.paths import KAFKA
+from .namespaces.discovery import find_namespaces
 
 PROFILES = ".profiles"
 

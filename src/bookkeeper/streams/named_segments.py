@@ -1,7 +1,7 @@
 """Reads and changes the segment metadata and ledgers of a stream in a namespace (spec streams §4.4, §8.2).
 
 After locking the stream, a writer reads the highest segment number and transaction id once. Each of its updates is a
-compare-and-set on these counters, and so fails if another client has changed them (see `names.head`).
+compare-and-set on these counters, and so fails if another client has changed them (see `catalog.segments`).
 
 The segments are listed once for recovery and the first new segment. Only an owner changes the end of the list, and the
 counters show if another one did. Truncation, compaction and merging need no lock, so no listing would exclude them.
@@ -19,6 +19,14 @@ from ..client.writer import LedgerWriter
 from ..errors import BookKeeperError, NoSuchLedgerOnMetadataError, NotOwnerError, StreamNotFoundError
 from ..metadata.tree import Operation, RecordTree, Written
 from ..runtime.tasks import overlapped
+from .catalog.allocation import LedgerAllocator
+from .catalog.intents import RecordedLedgers
+from .catalog.locks import LogLock
+from .catalog.pages import count_segments
+from .catalog.paging import page_oldest
+from .catalog.paths import COMPLETED, check_layout, completed_name, inprogress_name
+from .catalog.segments import LogHead
+from .catalog.streams import LogRecords, Logs
 from .errors import SegmentLimitError
 from .formats.label import Kind, Label, LedgerLabel, StreamLabel
 from .formats.segment import (
@@ -30,21 +38,13 @@ from .formats.segment import (
     encode_segment,
     for_transactions,
 )
-from .names.allocation import LedgerAllocator
-from .names.head import LogHead
-from .names.lock import LogLock
-from .names.logs import LogRecords, Logs
-from .names.pages import count_segments
-from .names.paths import COMPLETED, check_layout, completed_name, inprogress_name
-from .names.segments import CODEC, SegmentList, paging_threshold, segment_limit
-from .names.windows import NEWEST, Focus, Window
+from .ledgers import StreamLedgers, stores
 from .reading.history import History
 from .reading.subscriptions import Subscriptions
-from .retention.paging import page_oldest
-from .segments.intents import RecordedLedgers
-from .segments.ledgers import StreamLedgers, stores
+from .segments.listing import CODEC, SegmentList, paging_threshold, segment_limit
 from .segments.store import StreamState
 from .segments.tags import follows_restore, needs_tag
+from .segments.windows import NEWEST, Focus, Window
 
 log = logging.getLogger(__name__)
 

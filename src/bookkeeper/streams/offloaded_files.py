@@ -16,11 +16,11 @@ from itertools import takewhile
 from .archive.errors import ArchiveError, OffloadedFilesError
 from .archive.layout import FileOwner
 from .archive.reading import delete_file, read_identity
+from .catalog.streams import LogRecords
 from .context import NamespaceContext
 from .dlsn import DLSN
 from .formats.label import Kind, Label
 from .formats.segment import SegmentMetadata, Truncation
-from .names.logs import LogRecords
 from .reading.archived import differs_from_ledger, file_contents, ledger_contents
 from .reading.history import History
 from .retention.choice import OffloadedFiles

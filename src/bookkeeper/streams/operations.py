@@ -26,6 +26,8 @@ from ..errors import (
 )
 from ..metadata.tree import RecordTree
 from ..runtime.waiting.backoff import Backoff, Pauses
+from .catalog.namespaces import unbind, watch_names
+from .catalog.staging import SINKS, begin_run, join_run, open_run, sink_path
 from .compaction.compactor import Compacted
 from .context import NamespaceContext
 from .dlsn import DLSN
@@ -33,18 +35,17 @@ from .formats.keyed import Codec
 from .formats.label import Action, Decision
 from .formats.records import END_TXID
 from .formats.segment import SegmentMetadata
+from .formats.sink_marker import Marker, PublishKey
 from .guards import Guards
+from .ledgers import Replication
 from .maintenance import Maintained, lead, maintain, recover_abandoned
-from .names.namespaces import unbind, watch_names
 from .policies.writing import WritePolicy
 from .policy_updates import PolicyUpdate
 from .publishing.collecting import LOST_AFTER, Collected, Collector
 from .publishing.drafts import SegmentDraft
-from .publishing.marker import Marker, PublishKey
 from .publishing.publisher import Published, Publisher
 from .publishing.removal import delete_sink
 from .publishing.staged import Staging
-from .publishing.staging import SINKS, begin_run, join_run, open_run, sink_path
 from .publishing.targets import follow_rename
 from .reading.locks import ReaderLocks
 from .reading.queries import count_records, last_record
@@ -59,7 +60,6 @@ from .retention.policies import StreamPolicy
 from .retention.truncation import Retained
 from .rows.ddl import parse_columns
 from .rows.schema import StreamSchema
-from .segments.ledgers import Replication
 from .segments.orphans import GRACE_SECONDS
 from .settings import require_columns
 from .stream import Stream, changing_settings, check_no_files, check_unused_name, rename_stream

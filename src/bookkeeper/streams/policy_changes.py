@@ -17,11 +17,11 @@ from ..client.placement.groups import ALL, BookieGroups
 from ..errors import ConfigurationError, IncorrectParameterError, WrongTypeError
 from .formats.codec import Compression
 from .formats.keyed import Codec
+from .ledgers import Replication
 from .policies.compaction import CompactionPolicy, MergingPolicy
 from .policies.writing import Visibility, WritePolicy
 from .retention.choice import OffloadedFiles, RetentionMode, RetentionPolicy
 from .retention.policies import FIELD_GROUPS, StreamPolicy
-from .segments.ledgers import Replication
 
 Changes = Mapping[str, Any]
 

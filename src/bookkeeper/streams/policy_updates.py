@@ -12,12 +12,12 @@ from contextlib import aclosing
 
 from ..errors import ConfigurationError, UnsafeOperationError
 from .archive import ArchiveError
+from .catalog.lock_members import BROKER_ROLE
 from .context import NamespaceContext
 from .dlsn import DLSN, position_text
 from .errors import CorruptEntryError, TruncatedError
 from .formats.keyed import Codec, is_encoded
 from .guards import Guards
-from .names.members import BROKER_ROLE
 from .policy_changes import Changes, changed_policy, changes_retention, checked_changes
 from .policy_warnings import empty_group, policy_warnings
 from .reading.reader import EARLIEST, StreamReader

@@ -15,6 +15,7 @@ from typing import NamedTuple
 from ..errors import BKError, NoSuchEntryError, NoSuchLedgerError, StreamMetadataError, StreamStateError
 from ..metadata.tree import Create, Node, Operation, Write
 from ..record_format import RecordFormat, Style
+from .catalog.paths import LogPaths
 from .clock import UNKNOWN
 from .context import NamespaceContext
 from .errors import CorruptEntryError
@@ -24,7 +25,6 @@ from .formats.producers import MARKER, SNAPSHOT, BatchMarker, ProducerState
 from .formats.records import HEADER, HEADER_SIZE, leading_control_size
 from .formats.segment import PRODUCER_STATE, SegmentMetadata
 from .formats.stored import StoredRecord
-from .names.paths import LogPaths
 from .reading.cursor import SegmentCursor
 from .reading.history import History
 

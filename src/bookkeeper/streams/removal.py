@@ -24,13 +24,13 @@ from ..metadata.transactions import TreeTransaction
 from ..metadata.tree import Delete, parent_of
 from ..runtime.concurrency import AT_ONCE, gather_bounded
 from ..runtime.tasks import both, overlapped
+from .catalog.pages import segment_records
+from .catalog.paths import IDENTIFIER, LAYOUT_VERSION, SIDE_RECORDS, LogPaths, parse_allocation, parse_max_segment
+from .catalog.retired_names import shows_retired
 from .context import NamespaceContext
 from .formats.segment import decode_segment
-from .names.pages import segment_records
-from .names.paths import IDENTIFIER, LAYOUT_VERSION, SIDE_RECORDS, LogPaths, parse_allocation, parse_max_segment
-from .names.retired import shows_retired
+from .ledgers import MARK, is_marked, is_unused, marked_with
 from .retention.policies import StreamPolicy
-from .segments.ledgers import MARK, is_marked, is_unused, marked_with
 
 T = TypeVar("T")
 

@@ -15,14 +15,14 @@ from typing import Any
 from ..errors import IncorrectParameterError, StreamConflictError, Unsupported
 from ..metadata.transactions import TreeTransaction, transact
 from ..metadata.tree import RecordTree
+from .catalog.namespaces import NamespaceSettings, Stamped, decode_settings, encode_settings, settings_path
+from .catalog.streams import LogRecords, Logs
+from .catalog.truncation_mark import load_mark
 from .errors import SchemaError
 from .formats.keyed import Codec
 from .formats.label import StreamLabel
-from .names.logs import LogRecords, Logs
-from .names.namespaces import NamespaceSettings, Stamped, decode_settings, encode_settings, settings_path
 from .policies.compaction import CompactionPolicy, MergingPolicy
 from .retention.choice import RetentionPolicy
-from .retention.mark import load_mark
 from .retention.merge_choice import MergeRule
 from .retention.offloaded import OffloadIndex
 from .retention.policies import (

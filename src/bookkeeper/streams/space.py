@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 
 from ..errors import BKError
 from ..runtime.concurrency import gather_bounded
-from .compaction.ledgers import unreferenced
+from .catalog.compaction_ledgers import unreferenced
 from .dlsn import DLSN, LOWER_BOUND
 from .formats.segment import SegmentMetadata, Truncation
 from .reading.subscriptions import Subscriptions

@@ -23,8 +23,13 @@ from ..errors import (
 )
 from ..metadata.tree import Create, Listing
 from ..runtime.tasks import both, overlapped
+from .catalog.compaction_ledgers import Leftovers, list_leftovers
+from .catalog.locks import LogLock
+from .catalog.namespaces import NamespaceSettings
+from .catalog.paths import DROPPED, GROUP_LOGS, KAFKA
+from .catalog.retired_names import is_retired
+from .catalog.streams import LogRecords, Logs
 from .compaction.compactor import MEMORY, Compacted, Compactor
-from .compaction.ledgers import Leftovers, list_leftovers
 from .compaction.source import Pause
 from .context import NamespaceContext
 from .dlsn import DLSN, position_text
@@ -32,13 +37,8 @@ from .errors import SegmentFormatError
 from .formats.keyed import Codec
 from .formats.label import Action, Cut, Decision, StreamLabel
 from .formats.segment import NO_LEDGER, SegmentMetadata, decode_segment
+from .ledgers import LedgerCheck, is_unused, stores
 from .named_segments import NamedSegments
-from .names.lock import LogLock
-from .names.logs import LogRecords, Logs
-from .names.namespaces import NamespaceSettings
-from .names.paths import DROPPED, GROUP_LOGS, KAFKA
-from .names.retired import is_retired
-from .names.windows import NEWEST
 from .offloaded_files import StreamFiles
 from .policies.compaction import CompactionPolicy
 from .policies.quorums import min_quorums_in
@@ -52,10 +52,10 @@ from .retention.offloaded import OffloadIndex
 from .retention.policies import COMPACTION, StreamPolicy
 from .retention.truncation import CutReceipts, Retained, Truncation
 from .segments.abandoned import Abandoned
-from .segments.ledgers import LedgerCheck, is_unused, stores
 from .segments.orphans import GRACE_SECONDS
 from .segments.recovery import recover_stream
 from .segments.tags import check_position
+from .segments.windows import NEWEST
 from .settings import policy_of, schema_in
 from .writing.writer import StreamWriter, open_writer
 

@@ -14,11 +14,11 @@ from ..errors import BookKeeperError, InvalidStreamNameError, RecordRefused, Str
 from ..metadata.stores.identity import RESTORING
 from ..metadata.transactions import TreeTransaction, transact
 from ..metadata.tree import Delete, RecordTree
+from .catalog.paths import SIDE_RECORDS, LogPaths, SideRecord
+from .catalog.retired_names import fold_retired
+from .catalog.stale_records import delete_each, drop_name, drop_unused_names
 from .context import NamespaceContext
 from .dlsn import DLSN
-from .names.directories import delete_each, drop_name, drop_unused_names
-from .names.paths import SIDE_RECORDS, LogPaths, SideRecord
-from .names.retired import fold_retired
 from .publishing.removal import drop_unused_sinks
 
 log = logging.getLogger(__name__)

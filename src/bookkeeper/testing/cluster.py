@@ -22,7 +22,7 @@ from ..runtime.loop_thread import LoopThread
 from ..runtime.ports import HOST, free_port
 from ..runtime.real import RealRuntime
 from ..settings.startup import check_bookie_port, listen_host
-from ..streams.segments.ledgers import replication_for
+from ..streams.ledgers import replication_for
 from ..types import BookieId
 
 NAMESPACE = "/streams"

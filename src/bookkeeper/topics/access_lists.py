@@ -18,7 +18,7 @@ from ..errors import RecordRefused, StreamMetadataError
 from ..metadata.transactions import TreeTransaction, transact
 from ..metadata.tree import Node
 from ..record_format import RecordFormat, Style
-from ..streams.decisions import ReceiptOutcome
+from ..streams.change_receipts import ReceiptOutcome
 from ..streams.formats.label import Action, Decision
 from .lists import Keyed, SharedList
 from .parts import Parts, unpack

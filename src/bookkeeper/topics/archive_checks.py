@@ -18,8 +18,8 @@ from ..metadata.tree import EphemeralNode
 from ..streams.archive import ArchiveError
 from ..streams.archive.reading import read_identity
 from ..streams.brokers import registered_brokers
+from ..streams.catalog.paths import OFFLOAD_INDEX
 from ..streams.context import NamespaceContext
-from ..streams.names.paths import OFFLOAD_INDEX
 from ..streams.retention.offloaded import Offloaded, decode_offloaded, encode_offloaded
 
 RESPONSE_SECONDS = 30.0

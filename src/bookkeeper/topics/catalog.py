@@ -19,7 +19,7 @@ from ..errors import BookKeeperError, NoSuchRecord, RecordExists, StreamConflict
 from ..metadata.transactions import TreeTransaction, transact
 from ..metadata.tree import Operation
 from ..runtime.concurrency import gather_bounded
-from ..streams.names.namespaces import NamespaceSettings, decode_settings, encode_settings, settings_path
+from ..streams.catalog.namespaces import NamespaceSettings, decode_settings, encode_settings, settings_path
 from ..streams.operations import Streams
 from ..streams.retention.policies import StreamPolicy
 from .adoptions import store_adoptions

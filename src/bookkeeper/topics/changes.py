@@ -21,10 +21,10 @@ from typing import Any, NamedTuple
 from ..errors import RecordTooLarge, StreamConflictError, StreamMetadataError, StreamNotFoundError
 from ..metadata.transactions import MAX_ATTEMPTS, TreeTransaction, in_halves, transact
 from ..runtime.concurrency import AT_ONCE, gather_bounded
+from ..streams.catalog.namespaces import decode_settings, encode_settings, settings_path
+from ..streams.catalog.paths import LogPaths, check_layout, parse_max_segment
 from ..streams.formats.keyed import Codec
 from ..streams.formats.label import Action, Decision
-from ..streams.names.namespaces import decode_settings, encode_settings, settings_path
-from ..streams.names.paths import LogPaths, check_layout, parse_max_segment
 from ..streams.operations import Streams
 from ..streams.reading.starts import EARLIEST
 from ..streams.retention.choice import RetentionMode, RetentionPolicy

@@ -23,10 +23,10 @@ from ..metadata.transactions import TreeTransaction, in_halves, transact
 from ..metadata.tree import Delete, Node
 from ..runtime.concurrency import AT_ONCE, concurrently, gather_bounded
 from ..runtime.tasks import both
+from ..streams.catalog.lock_members import BROKER_ROLE, has_role
+from ..streams.catalog.paths import LogPaths
+from ..streams.catalog.stale_records import delete_each
 from ..streams.formats.label import Action, Decision, StreamLabel
-from ..streams.names.directories import delete_each
-from ..streams.names.members import BROKER_ROLE, has_role
-from ..streams.names.paths import LogPaths
 from ..streams.operations import Streams
 from ..streams.removal import IdleStream, delete_idle, delete_ledgers, find_idle, make_marks
 from ..streams.retention.policies import StreamPolicy

@@ -9,9 +9,9 @@ from contextlib import suppress
 from dataclasses import replace
 
 from ..errors import BookKeeperError, ConfigurationError, StreamMetadataError
+from ..streams.catalog.naming import stream_name
 from ..streams.formats.keyed import Codec
 from ..streams.guards import Guards
-from ..streams.names.naming import stream_name
 from ..streams.operations import Streams
 from ..streams.retention.policies import StreamPolicy
 from ..streams.stream import Stream

@@ -11,9 +11,9 @@ from functools import partial
 from ..errors import NotOwnerError
 from ..streams.compaction.compactor import Compacted
 from ..streams.formats.segment import SegmentMetadata, Truncation
-from ..streams.names.windows import NEWEST, Focus, omits_older
 from ..streams.operations import Streams
 from ..streams.retention.choice import RetentionMode, RetentionPolicy
+from ..streams.segments.windows import NEWEST, Focus, omits_older
 from ..streams.stream import Stream
 from .catalog import Topics
 from .configs import compaction_policy, effective_policy, upgraded_settings

@@ -46,7 +46,6 @@ from ..streams.formats.segment import PRODUCER_STATE, SegmentMetadata, Truncatio
 from ..streams.formats.stored import StoredRecords
 from ..streams.formats.transactions import stamp
 from ..streams.formats.visibility import ALL_VISIBLE, Visibility
-from ..streams.names.windows import NEWEST, is_same_list, omits_older, only_appended
 from ..streams.reading.archived import ArchivedSegment
 from ..streams.reading.cursor import SegmentCursor
 from ..streams.reading.interpolation import find_value
@@ -54,6 +53,7 @@ from ..streams.reading.original import Originals, known_end
 from ..streams.reading.seek import position_of
 from ..streams.reading.segment_list import has_gap, with_offsets
 from ..streams.reading.times import find_offset_at_latest_time, find_offset_at_time
+from ..streams.segments.windows import NEWEST, is_same_list, omits_older, only_appended
 from ..streams.stream import Stream
 from ..streams.transactions.index import PAGE_RECORDS
 from .offsets import end_of_epoch, epoch_of, start_offset

@@ -10,12 +10,12 @@ from typing import Any, Self
 
 from ..errors import BookKeeperError, NotOwnerError
 from ..metadata.tree import Check, Operation, Written
+from ..streams.catalog.lock_members import BROKER_ROLE
 from ..streams.dlsn import DLSN
 from ..streams.formats.codec import MAX_BODY_BYTES, Compression
 from ..streams.formats.entry import encode_entry
 from ..streams.formats.records import leading_control_size
 from ..streams.formats.segment import PRODUCER_STATE, SegmentMetadata
-from ..streams.names.members import BROKER_ROLE
 from ..streams.operations import Streams
 from ..streams.policies.quorums import MinQuorums, min_quorums_in
 from ..streams.policies.writing import LARGEST_BODY, WritePolicy

@@ -12,9 +12,9 @@ from dataclasses import replace
 
 from ..errors import NotEnoughBookiesError
 from ..streams.context import NamespaceContext
+from ..streams.ledgers import Replication
 from ..streams.policies.quorums import MinQuorums
 from ..streams.retention.policies import StreamPolicy
-from ..streams.segments.ledgers import Replication
 from ..types import Quorums
 from .errors import InvalidReplicationFactorError, InvalidTopicConfigError
 from .topic import Configs, Topic

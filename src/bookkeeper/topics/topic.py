@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from ..errors import StreamMetadataError
 from ..record_format import RecordFormat, Style
-from ..streams.names.paths import GROUP_LOGS, KAFKA
+from ..streams.catalog.paths import GROUP_LOGS, KAFKA
 from .errors import InvalidTopicError
 
 DIRECTORY = KAFKA

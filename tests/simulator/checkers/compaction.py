@@ -12,10 +12,10 @@ from operator import attrgetter
 
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.metadata.stores.records.store import Table
+from bookkeeper.streams.catalog.intents import INTENTS, Intent
 from bookkeeper.streams.formats.keyed import KeyedRecord
 from bookkeeper.streams.formats.segment import SegmentMetadata, Truncation
 from bookkeeper.streams.policies.compaction import CompactionPolicy
-from bookkeeper.streams.segments.intents import INTENTS, Intent
 from bookkeeper.streams.segments.tags import ledger_ids
 
 from ..world.cluster import SimulatedCluster

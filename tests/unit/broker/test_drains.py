@@ -7,8 +7,8 @@ import pytest
 from bookkeeper import Admin
 from bookkeeper.broker.errors import Code
 from bookkeeper.config import ServerConfiguration
+from bookkeeper.streams.catalog.intents import RecordedLedgers
 from bookkeeper.streams.formats.binding import Binding, encode_binding
-from bookkeeper.streams.segments.intents import RecordedLedgers
 from bookkeeper.streams.writing.sender import Sender
 from tests.simulator.workloads.combined.drains import read_only
 from tests.simulator.workloads.streams.base import namespace_on

@@ -39,7 +39,7 @@ async def offsets_from(k, offset, **options):
 @pytest.mark.parametrize("ends_in_gap", [False, True])
 @simulated()
 async def test_consumers_pass_a_gap_after_the_archive(k, tmp_path, monkeypatch, copied, segments, ends_in_gap):
-    monkeypatch.setattr("bookkeeper.streams.names.windows.SHORT", 8)
+    monkeypatch.setattr("bookkeeper.streams.segments.windows.SHORT", 8)
     warnings = []
     monkeypatch.setattr(
         logging.getLogger("bookkeeper.topics.partition_reader"), "warning", lambda *a: warnings.append(a)

@@ -9,7 +9,7 @@ from bookkeeper.administration import Admin
 from bookkeeper.broker.errors import Code
 from bookkeeper.client.readable import ReadableLedger
 from bookkeeper.errors import BookieUnavailableError
-from bookkeeper.streams.retention.mark import load_mark
+from bookkeeper.streams.catalog.truncation_mark import load_mark
 from bookkeeper.topics.topic import State
 
 from .rig import simulated

@@ -13,8 +13,8 @@ from bookkeeper.errors import StreamStateError
 from bookkeeper.metadata.cluster_state.backup_file import BackupError, Header
 from bookkeeper.metadata.stores.memory import MemoryDriver
 from bookkeeper.metadata.stores.records.store import Table
+from bookkeeper.streams.catalog.namespaces import bind
 from bookkeeper.streams.formats.binding import Binding, encode_binding
-from bookkeeper.streams.names.namespaces import bind
 from bookkeeper.streams.stream import Stream
 from bookkeeper.topics.groups import StoredGroup, encode_change, removal_change, replay, snapshot_change
 from bookkeeper.topics.partition_writer import GroupLogWriter

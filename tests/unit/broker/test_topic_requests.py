@@ -7,7 +7,7 @@ import pytest
 from bookkeeper.broker.errors import Code
 from bookkeeper.errors import BookKeeperError
 from bookkeeper.metadata.tree import TransactionLimits
-from bookkeeper.streams.segments.receipts import RECEIPT_KEY
+from bookkeeper.streams.catalog.receipts import RECEIPT_KEY
 from bookkeeper.topics import changes, deletions, topic_list
 
 from .rig import simulated

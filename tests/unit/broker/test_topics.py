@@ -8,7 +8,7 @@ import pytest
 from bookkeeper import Codec, RetentionMode, RetentionPolicy, StreamPolicy
 from bookkeeper.broker.errors import Code
 from bookkeeper.errors import StreamConflictError
-from bookkeeper.streams.segments.ledgers import StreamLedgers
+from bookkeeper.streams.ledgers import StreamLedgers
 from bookkeeper.topics import catalog, topic_list
 from bookkeeper.topics.catalog import Topics
 from bookkeeper.topics.changes import TopicChanges

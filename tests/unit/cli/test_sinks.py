@@ -7,7 +7,7 @@ from typer.testing import CliRunner
 
 import bookkeeper
 from bookkeeper.cli.app import app
-from bookkeeper.streams.publishing.marker import Marker, encode_marker
+from bookkeeper.streams.formats.sink_marker import Marker, encode_marker
 
 
 async def store_markers(uri):

@@ -7,7 +7,7 @@ from typer.testing import CliRunner
 
 from bookkeeper.cli.app import app
 from bookkeeper.spark.session import close_idle
-from bookkeeper.streams.names.address import namespace_address, parse_namespace
+from bookkeeper.streams.namespaces.address import namespace_address, parse_namespace
 from bookkeeper.testing import EmbeddedCluster
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from bookkeeper.namespace.opening import open_namespace
-from bookkeeper.streams.segments.ledgers import Replication
+from bookkeeper.streams.ledgers import Replication
 from tests.support.browser import chromium
 from tests.support.monitored import TWO_COPIES
 from tests.support.waiting import until

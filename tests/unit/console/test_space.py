@@ -2,7 +2,7 @@
 
 from bookkeeper import EARLIEST, open_namespace
 from bookkeeper.doctor.namespaces import space
-from bookkeeper.streams.segments.ledgers import Replication
+from bookkeeper.streams.ledgers import Replication
 from tests.support.monitored import findings, view
 
 

@@ -14,7 +14,7 @@ from bookkeeper.console.scrape import ScrapeError, metrics_endpoint
 from bookkeeper.metadata.api import BookieServiceInfo, Endpoint
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.namespace.opening import open_namespace
-from bookkeeper.streams.segments.ledgers import Replication
+from bookkeeper.streams.ledgers import Replication
 from bookkeeper.topics.catalog import Topics
 from tests.support.monitored import fetch, findings, view
 from tests.support.scale import scaled

@@ -36,8 +36,8 @@ from bookkeeper.metadata.stores.records import underreplication
 from bookkeeper.metadata.tree import Check, Create, Delete
 from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.runtime.real import RealRuntime
-from bookkeeper.streams.names.address import parse_namespace
-from bookkeeper.streams.publishing.marker import PublishKey
+from bookkeeper.streams.formats.sink_marker import PublishKey
+from bookkeeper.streams.namespaces.address import parse_namespace
 from tests.support.certificates import Pki
 from tests.support.etcd import QUICK_ELECTION, Etcd, EtcdUnderTest, connection_of
 from tests.support.fake_bookie import fake_cluster

@@ -15,10 +15,10 @@ from bookkeeper.spark.streaming.stream_planner import StreamPlanner
 from bookkeeper.spark.writing.fingerprint import read_fingerprint
 from bookkeeper.spark.writing.sink_options import Layout, SinkOptions
 from bookkeeper.spark.writing.writers import RecordWriter
+from bookkeeper.streams.catalog.staging import sink_path
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.errors import EpochConflictError
-from bookkeeper.streams.publishing.marker import PublishKey, encode_marker
-from bookkeeper.streams.publishing.staging import sink_path
+from bookkeeper.streams.formats.sink_marker import PublishKey, encode_marker
 from tests.support.sink import records, write
 from tests.unit.streams.test_stale_positions import backup, restore
 

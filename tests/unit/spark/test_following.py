@@ -17,7 +17,7 @@ from bookkeeper.spark.streaming.stream_planner import StreamPlanner
 from bookkeeper.spark.writing.committing import commit
 from bookkeeper.spark.writing.sink_options import MergePolicy
 from bookkeeper.spark.writing.tasks import Batch, TaskWriter
-from bookkeeper.streams.names.segments import SegmentList
+from bookkeeper.streams.segments.listing import SegmentList
 from tests.simulation.scenario import play
 from tests.simulation.test_stream_handover import hide_last_record
 from tests.simulator.workloads.streams.base import namespace_on

@@ -14,7 +14,7 @@ from bookkeeper.ingest.files.listing import Listing
 from bookkeeper.ingest.kinds.rule import FileRecord
 from bookkeeper.ingest.reader_options import ReaderOptions
 from bookkeeper.spark.errors import JobError
-from bookkeeper.streams.publishing.marker import Marker
+from bookkeeper.streams.formats.sink_marker import Marker
 
 
 def write(root, files):

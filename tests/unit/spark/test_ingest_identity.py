@@ -15,7 +15,7 @@ from bookkeeper.ingest.parsing import scanning, survey
 from bookkeeper.ingest.parsing.scanning import LINE, PROBLEM, TEXT, Scanner
 from bookkeeper.ingest.reader_options import ReaderOptions
 from bookkeeper.spark.errors import JobError
-from bookkeeper.streams.publishing.marker import Marker
+from bookkeeper.streams.formats.sink_marker import Marker
 from tests.support.file_events import BY_CONTENT, Source
 from tests.support.scale import scaled
 

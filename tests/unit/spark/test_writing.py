@@ -17,10 +17,10 @@ from bookkeeper.spark.writing.record_encoder import RecordEncoder
 from bookkeeper.spark.writing.record_fields import Column, Fields, rows_of
 from bookkeeper.spark.writing.sink_options import Layout, SinkOptions, layout
 from bookkeeper.spark.writing.tasks import Batch, TaskResult, TaskWriter
+from bookkeeper.streams.catalog.staging import encode_run, load_run
 from bookkeeper.streams.errors import EpochConflictError, StagingLostError, TxidOrderError
 from bookkeeper.streams.formats.codec import Compression
 from bookkeeper.streams.formats.keyed import Codec, KeyedRecord
-from bookkeeper.streams.publishing.staging import encode_run, load_run
 from tests.support import sink
 from tests.support.fake_bookie import FakeCluster
 from tests.support.long_streams import data_ledgers

@@ -9,9 +9,9 @@ import pytest
 from bookkeeper import CompactionPolicy, PublishKey, open_namespace
 from bookkeeper.administration.backup.namespaces import read_namespace, write_namespace
 from bookkeeper.metadata.tree import TransactionLimits
+from bookkeeper.streams.catalog import paging
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.publishing import publisher
-from bookkeeper.streams.retention import paging
 from bookkeeper.streams.stream import Stream
 from bookkeeper.topics.catalog import Topics
 from bookkeeper.topics.configs import compaction_policy

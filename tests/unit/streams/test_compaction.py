@@ -32,16 +32,16 @@ from bookkeeper.errors import (
     Unsupported,
 )
 from bookkeeper.metadata.tree import TransactionLimits
+from bookkeeper.streams.catalog import paging
+from bookkeeper.streams.catalog.compaction_ledgers import unreferenced
 from bookkeeper.streams.clock import ClusterClock, Reading
 from bookkeeper.streams.compaction import compactor, marking, writing
-from bookkeeper.streams.compaction.ledgers import unreferenced
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.errors import CorruptEntryError, EndOfStreamError, TruncatedError
 from bookkeeper.streams.formats.keyed import MAGIC, KeyedRecord, is_tombstone, key_of
+from bookkeeper.streams.ledgers import StreamLedgers
 from bookkeeper.streams.reading.seek import position_of
-from bookkeeper.streams.retention import paging
 from bookkeeper.streams.retention.offloaded import Offloaded
-from bookkeeper.streams.segments.ledgers import StreamLedgers
 from bookkeeper.streams.stream import Stream
 from bookkeeper.topics.members import Node
 from bookkeeper.topics.offsets import stream_offsets

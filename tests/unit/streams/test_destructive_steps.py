@@ -16,8 +16,8 @@ from bookkeeper.errors import (
 )
 from bookkeeper.metadata.tree import TransactionLimits
 from bookkeeper.streams.errors import SegmentLimitError
-from bookkeeper.streams.names import segments
-from bookkeeper.streams.segments.ledgers import StreamLedgers
+from bookkeeper.streams.ledgers import StreamLedgers
+from bookkeeper.streams.segments import listing as segments
 from tests.support.dying_tree import DyingTree, Killed, lives
 from tests.support.fake_bookie import FakeCluster
 from tests.support.long_streams import add_segments

@@ -18,13 +18,13 @@ from bookkeeper import (
     open_namespace,
 )
 from bookkeeper.errors import Unsupported
+from bookkeeper.streams.catalog import paging
+from bookkeeper.streams.catalog.namespaces import bind
 from bookkeeper.streams.compaction import writing
 from bookkeeper.streams.dlsn import DLSN, position_text
 from bookkeeper.streams.errors import StalePositionError, TruncatedError
 from bookkeeper.streams.formats.binding import Binding, encode_binding
-from bookkeeper.streams.names.namespaces import bind
 from bookkeeper.streams.reading.seek import position_of
-from bookkeeper.streams.retention import paging
 from bookkeeper.streams.retention.offloaded import Offloaded
 from bookkeeper.streams.stream import Stream
 from bookkeeper.topics.members import Node

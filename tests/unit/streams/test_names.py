@@ -1,4 +1,4 @@
-"""Addresses, names, paths and members: what is pure in `streams.names` (spec streams §2.1, §2.3, §3, §4.1, §6)."""
+"""Addresses, names, paths and members: what is pure in `streams.catalog` (spec streams §2.1, §2.3, §3, §4.1, §6)."""
 
 from __future__ import annotations
 
@@ -21,10 +21,9 @@ from bookkeeper.metadata.tree import (
     leaves_a_record,
     recognised,
 )
-from bookkeeper.streams.names.address import parse_namespace
-from bookkeeper.streams.names.members import Identity, identity, in_order, member_prefix, sequence_number
-from bookkeeper.streams.names.naming import stream_name
-from bookkeeper.streams.names.paths import (
+from bookkeeper.streams.catalog.lock_members import Identity, identity, in_order, member_prefix, sequence_number
+from bookkeeper.streams.catalog.naming import stream_name
+from bookkeeper.streams.catalog.paths import (
     NO_TXID,
     LogPaths,
     completed_name,
@@ -34,6 +33,7 @@ from bookkeeper.streams.names.paths import (
     parse_max_segment,
     parse_max_txid,
 )
+from bookkeeper.streams.namespaces.address import parse_namespace
 
 # --- addresses ---
 

@@ -9,9 +9,9 @@ from bookkeeper.doctor.namespaces import orphans as doctor
 from bookkeeper.errors import IncorrectParameterError, NotEnoughBookiesError, NotOwnerError
 from bookkeeper.metadata.cluster_state.orphan_counts import read_counts
 from bookkeeper.metadata.cluster_state.restores import Hold, RestoreRecords
-from bookkeeper.streams.names.allocation import LedgerAllocator
-from bookkeeper.streams.segments.intents import Intent, RecordedLedgers
-from bookkeeper.streams.segments.ledgers import Replication, StreamLedgers
+from bookkeeper.streams.catalog.allocation import LedgerAllocator
+from bookkeeper.streams.catalog.intents import Intent, RecordedLedgers
+from bookkeeper.streams.ledgers import Replication, StreamLedgers
 from tests.support.dying_tree import DyingTree, Killed, lives
 from tests.support.segments import segment_store
 

@@ -5,14 +5,14 @@ import pytest
 from bookkeeper import WritePolicy
 from bookkeeper.errors import StreamMetadataError, StreamStateError
 from bookkeeper.metadata.tree import Create, Delete, TransactionLimits
+from bookkeeper.streams.catalog import paging
+from bookkeeper.streams.catalog.pages import is_page
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.errors import SegmentFormatError, TruncatedError
 from bookkeeper.streams.formats.segment import decode_segment
-from bookkeeper.streams.names import segments
-from bookkeeper.streams.names.pages import is_page
-from bookkeeper.streams.retention import paging
+from bookkeeper.streams.ledgers import StreamLedgers
 from bookkeeper.streams.retention.truncation import Truncation
-from bookkeeper.streams.segments.ledgers import StreamLedgers
+from bookkeeper.streams.segments import listing as segments
 from bookkeeper.streams.stream import Stream
 from tests.support.dying_tree import DyingTree, Killed, lives
 from tests.support.long_streams import add_segments, data_ledgers, publish_batch

@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 from bookkeeper.errors import StreamMetadataError
 from bookkeeper.streams.formats.codec import Compression
 from bookkeeper.streams.formats.keyed import Codec
+from bookkeeper.streams.ledgers import Replication
 from bookkeeper.streams.policies.writing import LARGEST_BODY, Visibility, WritePolicy
 from bookkeeper.streams.retention.choice import RetentionMode, RetentionPolicy
 from bookkeeper.streams.retention.policies import StreamPolicy, decode_policy, encode_policy
-from bookkeeper.streams.segments.ledgers import Replication
 from bookkeeper.types import DigestType
 
 RETENTION = st.builds(

@@ -10,8 +10,7 @@ from bookkeeper.errors import IncorrectParameterError, StreamMetadataError
 from bookkeeper.streams.errors import EndOfStreamError, EpochConflictError, TxidOrderError
 from bookkeeper.streams.formats.records import END_TXID
 from bookkeeper.streams.formats.segment import decode_segment, encode_segment
-from bookkeeper.streams.publishing.drafts import SegmentDraft, already_there, check_drafts, place
-from bookkeeper.streams.publishing.marker import (
+from bookkeeper.streams.formats.sink_marker import (
     Decision,
     Marker,
     PublishKey,
@@ -20,6 +19,7 @@ from bookkeeper.streams.publishing.marker import (
     decode_marker,
     encode_marker,
 )
+from bookkeeper.streams.publishing.drafts import SegmentDraft, already_there, check_drafts, place
 from bookkeeper.streams.segments.store import StreamState
 
 NAMES = st.none() | st.sampled_from(["x", "y"])

@@ -11,15 +11,8 @@ from hypothesis import strategies as st
 from bookkeeper.errors import ConfigurationError
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.formats.segment import SegmentMetadata, Truncation, decode_segment, encode_segment
-from bookkeeper.streams.retention.choice import (
-    RetentionMode,
-    RetentionPolicy,
-    attainable,
-    cut,
-    deletable,
-    expired,
-    marks,
-)
+from bookkeeper.streams.formats.truncation import marks
+from bookkeeper.streams.retention.choice import RetentionMode, RetentionPolicy, attainable, cut, deletable, expired
 
 
 @st.composite

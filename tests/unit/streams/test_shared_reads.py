@@ -6,7 +6,7 @@ import pytest
 
 from bookkeeper.errors import ConfigurationError, ServiceUnavailable
 from bookkeeper.metadata.tree import ReadBatch
-from bookkeeper.streams.names.shared_reads import MAX_PATHS
+from bookkeeper.streams.shared_reads import MAX_PATHS
 
 
 @pytest.fixture

@@ -9,9 +9,9 @@ import pytest
 from bookkeeper import EARLIEST, LATEST, Position, StalePositionError, TruncatedError
 from bookkeeper.metadata.stores.records.store import PERMANENT, Table
 from bookkeeper.metadata.tree import Create, Delete
+from bookkeeper.streams.catalog.paths import completed_name
 from bookkeeper.streams.dlsn import position_text
 from bookkeeper.streams.formats.segment import TAGGED, encode_segment
-from bookkeeper.streams.names.paths import completed_name
 from tests.support.long_streams import publish_batch
 
 FORMS = {

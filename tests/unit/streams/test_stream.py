@@ -8,8 +8,8 @@ import pytest
 
 from bookkeeper import Namespace, Position, RetentionMode, RetentionPolicy, WritePolicy
 from bookkeeper.errors import StreamNotFoundError, Unsupported
-from bookkeeper.streams.names.paths import completed_name
-from bookkeeper.streams.names.segments import SegmentList
+from bookkeeper.streams.catalog.paths import completed_name
+from bookkeeper.streams.segments.listing import SegmentList
 from bookkeeper.streams.stream import Stream
 from tests.support.long_streams import add_segments
 from tests.support.segments import segment_store

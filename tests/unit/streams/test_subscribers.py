@@ -21,9 +21,9 @@ from bookkeeper.errors import (
     Unsupported,
 )
 from bookkeeper.namespace.namespace import Namespace
+from bookkeeper.streams.catalog.locks import LogLock
 from bookkeeper.streams.formats.binding import HEAD, decode_binding, encode_binding
-from bookkeeper.streams.names.federation import PARTS
-from bookkeeper.streams.names.lock import LogLock
+from bookkeeper.streams.namespaces.federation import PARTS
 from tests.support.fake_bookie import FakeCluster
 from tests.support.waiting import until
 

@@ -8,12 +8,12 @@ from bookkeeper import Codec, EpochConflictError, PublishKey, StalePositionError
 from bookkeeper.errors import IncorrectParameterError, ServiceUnavailable, StreamConflictError
 from bookkeeper.metadata.cluster_state.format_level import mark_new_cluster
 from bookkeeper.metadata.stores.identity import RESTORING
+from bookkeeper.streams.catalog.retired_names import is_retired
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.errors import StagingLostError
+from bookkeeper.streams.formats.sink_marker import encode_marker
 from bookkeeper.streams.maintenance import maintain
-from bookkeeper.streams.names.retired import is_retired
 from bookkeeper.streams.publishing import publisher, removal
-from bookkeeper.streams.publishing.marker import encode_marker
 from bookkeeper.streams.publishing.targets import extended
 from bookkeeper.topics.catalog import Topics
 from tests.support.interleaving import before

@@ -5,10 +5,11 @@ import pytest
 from bookkeeper import WritePolicy, open_namespace
 from bookkeeper.errors import LockError, NotOwnerError
 from bookkeeper.metadata.tree import Listing
-from bookkeeper.streams.names import lock, segments
-from bookkeeper.streams.names.pages import page_name
-from bookkeeper.streams.names.paths import completed_name, inprogress_name
-from bookkeeper.streams.names.windows import NEWEST, extends
+from bookkeeper.streams.catalog import locks as lock
+from bookkeeper.streams.catalog.pages import page_name
+from bookkeeper.streams.catalog.paths import completed_name, inprogress_name
+from bookkeeper.streams.segments import listing as segments
+from bookkeeper.streams.segments.windows import NEWEST, extends
 from bookkeeper.streams.stream import Stream
 
 

@@ -7,10 +7,10 @@ import pytest
 from bookkeeper import Namespace, TruncatedError
 from bookkeeper.errors import StreamMetadataError, StreamNotFoundError
 from bookkeeper.metadata.tree import Create, Delete, TransactionLimits
+from bookkeeper.streams.catalog.paths import completed_name, inprogress_name
 from bookkeeper.streams.dlsn import DLSN
-from bookkeeper.streams.names import windows
-from bookkeeper.streams.names.paths import completed_name, inprogress_name
 from bookkeeper.streams.reading.seek import check_retained
+from bookkeeper.streams.segments import windows
 from bookkeeper.streams.stream import Stream
 from tests.support.dying_tree import Killed
 

@@ -8,11 +8,12 @@ import pytest
 from bookkeeper import EARLIEST, LATEST, SequenceId, TxId, WritePolicy
 from bookkeeper.errors import BookKeeperError, NotOwnerError, StreamMetadataError, StreamStateError
 from bookkeeper.metadata.tree import Create, Delete
+from bookkeeper.streams.catalog import paging
+from bookkeeper.streams.catalog.paths import completed_name
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.formats.segment import TAGGED, encode_segment
-from bookkeeper.streams.names import segments, windows
-from bookkeeper.streams.names.paths import completed_name
-from bookkeeper.streams.retention import paging
+from bookkeeper.streams.segments import listing as segments
+from bookkeeper.streams.segments import windows
 from tests.support.long_streams import add_segments
 
 LIST = "/ns/a/<default>/ledgers"

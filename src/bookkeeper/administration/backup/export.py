@@ -30,7 +30,7 @@ from ...metadata.cluster_state.restores import RestoreRecords
 from ...metadata.formats import ledger as ledger_format
 from ...metadata.scan import StoredLedger
 from ...runtime.concurrency import AT_ONCE, concurrently
-from ...streams.names.paths import IDENTIFIER
+from ...streams.catalog.paths import IDENTIFIER
 from ..progress import Progress, ProgressCallback, ignore
 from .namespaces import read_namespace
 from .stream_copy import open_ledgers

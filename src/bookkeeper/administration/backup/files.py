@@ -33,7 +33,7 @@ from ...metadata.cluster_state.backup_file import (
     parse_backup,
 )
 from ...runtime import Runtime
-from ...streams.names.paths import IDENTIFIER
+from ...streams.catalog.paths import IDENTIFIER
 from ...topics.topic import OFFSETS_TOPIC
 from ...topics.topic_list import topics_in
 from .rotation import belongs_to_rotation

@@ -30,15 +30,15 @@ from ...metadata.cluster_state.backup_file import BackupError, TreeNode
 from ...metadata.tree import Node, RecordTree, parent_of
 from ...metadata.uri import parse_service_uri
 from ...runtime.concurrency import AT_ONCE, concurrently, gather_bounded
+from ...streams.catalog.intents import INTENTS
+from ...streams.catalog.naming import is_reserved
+from ...streams.catalog.paths import IDENTIFIER, RENAMING, SIDE_RECORDS, TRANSACTIONS, LogPaths
+from ...streams.catalog.staging import SINKS
 from ...streams.formats.binding import HEAD, Binding, decode_binding
-from ...streams.names.discovery import find_namespaces, is_bound, is_stream_root, list_children
-from ...streams.names.federation import PARTS
-from ...streams.names.naming import is_reserved
-from ...streams.names.paths import IDENTIFIER, RENAMING, SIDE_RECORDS, TRANSACTIONS, LogPaths
-from ...streams.publishing.marker import State as PublishState
-from ...streams.publishing.marker import decode_marker
-from ...streams.publishing.staging import SINKS
-from ...streams.segments.intents import INTENTS
+from ...streams.formats.sink_marker import State as PublishState
+from ...streams.formats.sink_marker import decode_marker
+from ...streams.namespaces.discovery import find_namespaces, is_bound, is_stream_root, list_children
+from ...streams.namespaces.federation import PARTS
 from ...topics.parts import copy_list, is_head, parts_directory
 from ...topics.topic import DIRECTORY, Topic, same_but_for_leaders
 from ...topics.topic_list import topics_in

@@ -20,9 +20,9 @@ from ...metadata.uri import parse_service_uri
 from ...restoring.expiring import Expiring, find_expiring
 from ...restoring.report import RollForwardReport
 from ...restoring.roll_forward import absent_bookies, read_report, roll_forward
+from ...streams.catalog.receipts import certain_ms
 from ...streams.operations import Streams
 from ...streams.retention.policies import StreamPolicy
-from ...streams.segments.receipts import certain_ms
 from ..context import Operations, operation
 from ..progress import ProgressCallback, ignore
 from .access import read_access_copy

@@ -27,7 +27,7 @@ from ...restoring.access_copy import ACCESS_COPY_FORMAT, AccessCopy
 from ...restoring.baseline import BASELINE_FORMAT, summarise
 from ...runtime import Runtime
 from ...runtime.concurrency import AT_ONCE, concurrently
-from ...streams.names.discovery import is_bound
+from ...streams.namespaces.discovery import is_bound
 from ...types import parse_bookie_id
 from ..progress import Progress, ProgressCallback, ignore
 from .files import BackupInfo, read_header, read_lines

@@ -17,9 +17,9 @@ from ...errors import BookKeeperError
 from ...metadata.cluster_state.backup_file import BackupError
 from ...metadata.tree import Node, RecordTree
 from ...runtime.concurrency import AT_ONCE, gather_bounded
+from ...streams.catalog.pages import is_page
+from ...streams.catalog.paths import COMPLETED, RENAMING, SIDE_RECORDS, LogPaths
 from ...streams.formats.segment import Truncation, decode_segment
-from ...streams.names.pages import is_page
-from ...streams.names.paths import COMPLETED, RENAMING, SIDE_RECORDS, LogPaths
 
 ATTEMPTS = 1000
 

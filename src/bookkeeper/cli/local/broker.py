@@ -10,7 +10,7 @@ from ...broker import Broker, BrokerConfiguration
 from ...processes import tls as local_tls
 from ...processes.cluster import LocalCluster
 from ...runtime.ports import HOST, free_port, is_free
-from ...streams.segments.ledgers import replication_for
+from ...streams.ledgers import replication_for
 from ..session import connect
 from ..settings import Sources
 

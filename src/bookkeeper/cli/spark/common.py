@@ -14,7 +14,7 @@ from rich.progress import TextColumn
 
 from ...errors import ConfigurationError
 from ...spark.launch import require_packages, spark_session
-from ...streams.names.address import namespace_address
+from ...streams.namespaces.address import namespace_address
 from ..options import JsonOption, pairs
 from ..output import (
     cli_errors,

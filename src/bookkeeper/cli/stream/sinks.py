@@ -9,7 +9,7 @@ import typer
 from ... import Namespace
 from ...runtime import Runtime
 from ...runtime.concurrency import gather_bounded
-from ...streams.publishing.marker import Marker
+from ...streams.formats.sink_marker import Marker
 from ..options import ForceOption, JsonOption
 from ..output import confirm, date_text, print_json, print_notice, print_table
 from .common import NamespaceOptions

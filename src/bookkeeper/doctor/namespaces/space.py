@@ -8,7 +8,7 @@ from ... import open_namespace
 from ...bookie.host.disk_report import ENTRY_LOGS
 from ...client.client import BookKeeper
 from ...errors import BookKeeperError, ConfigurationError
-from ...streams.names.discovery import find_namespaces
+from ...streams.namespaces.discovery import find_namespaces
 from ...topics.usage import Usage, namespace_usage
 from ...units import human_bytes
 from ..findings import Finding, Severity

@@ -17,14 +17,14 @@ from ...errors import (
     NotFoundError,
     StreamMetadataError,
 )
+from ...streams.catalog.namespaces import decode_settings, settings_path
+from ...streams.catalog.paths import SETTINGS
 from ...streams.maintenance import RECOVERED_AT_ONCE
-from ...streams.names.discovery import find_namespaces
-from ...streams.names.namespaces import decode_settings, settings_path
-from ...streams.names.paths import SETTINGS
-from ...streams.names.windows import NEWEST
+from ...streams.namespaces.discovery import find_namespaces
 from ...streams.reading.queries import last_record
 from ...streams.reading.segment_list import retained
 from ...streams.retention.policies import decode_policy
+from ...streams.segments.windows import NEWEST
 from ...streams.stream import Stream
 from ...topics.catalog import Topics
 from ..findings import Finding, Severity

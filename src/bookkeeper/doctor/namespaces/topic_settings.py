@@ -7,7 +7,7 @@ from collections.abc import Collection
 
 from ... import Namespace
 from ...runtime.concurrency import gather_bounded
-from ...streams.segments.ledgers import Replication
+from ...streams.ledgers import Replication
 from ...topics.catalog import CONCURRENT_STREAMS, Topics
 from ...topics.configs import unsupported_configs
 from ...topics.replicas import unmet_values

@@ -10,7 +10,7 @@ from typing import Any
 from ... import StreamInfo
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...streams.formats.segment import SegmentMetadata
-from ...streams.publishing.marker import Marker
+from ...streams.formats.sink_marker import Marker
 from ..streaming.record_columns import LATEST_MS
 
 Row = dict[str, Any]

@@ -22,12 +22,12 @@ from typing import NamedTuple
 
 from ... import EpochConflictError, Namespace, PublishKey, SegmentDraft, TxidOrderError
 from ...errors import BookKeeperError, NotOwnerError, ServiceUnavailable, StreamConflictError, StreamNotFoundError
+from ...streams.catalog.naming import stream_name
+from ...streams.catalog.staging import run_path, sink_path
 from ...streams.dlsn import DLSN
-from ...streams.names.naming import stream_name
-from ...streams.publishing.marker import Decision, decide
-from ...streams.publishing.marker import State as PublishState
+from ...streams.formats.sink_marker import Decision, decide
+from ...streams.formats.sink_marker import State as PublishState
 from ...streams.publishing.publisher import Publisher
-from ...streams.publishing.staging import run_path, sink_path
 from ...streams.rows.types import DataType
 from ...streams.stream import Stream
 from ..errors import JobError

@@ -13,13 +13,13 @@ from itertools import repeat
 import numpy as np
 
 from ... import Codec, Namespace, SchemaError
+from ...streams.catalog.naming import stream_name
 from ...streams.formats import buffers
 from ...streams.formats.columns import join_keyed
 from ...streams.formats.keyed import encode_keyed
-from ...streams.names.naming import stream_name
-from ...streams.names.windows import NEWEST
 from ...streams.retention.policies import decode_policy
 from ...streams.rows.types import DataType
+from ...streams.segments.windows import NEWEST
 from ...streams.stream import Stream
 from ...topics.topic import Topic, described_topic
 from ..errors import OptionError

@@ -25,8 +25,8 @@ import numpy as np
 
 from ... import Namespace, TruncatedError
 from ...streams.dlsn import DLSN
-from ...streams.publishing.marker import Marker
-from ...streams.publishing.marker import State as PublishState
+from ...streams.formats.sink_marker import Marker
+from ...streams.formats.sink_marker import State as PublishState
 from ...streams.stream import Stream
 
 log = logging.getLogger(__name__)

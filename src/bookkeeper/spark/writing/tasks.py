@@ -1,6 +1,6 @@
 """The task side of the exactly-once sink: writes rows to unpublished draft segments (spec streams §17.6).
 
-All task attempts of a batch share a staging run (`streams.publishing.staging`). A task writes one draft per target
+All task attempts of a batch share a staging run (`streams.catalog.staging`). A task writes one draft per target
 stream and lists it in its commit message. Readers never see drafts. Those that are not published, such as the drafts of
 a failed attempt, are deleted with the run.
 
@@ -33,11 +33,11 @@ from ... import (
 from ...errors import BookKeeperError, StreamNotFoundError
 from ...runtime.concurrency import gather_bounded
 from ...runtime.tasks import TaskScope
+from ...streams.catalog.naming import stream_name
+from ...streams.catalog.staging import run_path, sink_path
 from ...streams.formats.records import END_TXID
-from ...streams.names.naming import stream_name
-from ...streams.publishing.marker import Marker
-from ...streams.publishing.marker import State as PublishState
-from ...streams.publishing.staging import run_path, sink_path
+from ...streams.formats.sink_marker import Marker
+from ...streams.formats.sink_marker import State as PublishState
 from ...streams.rows.types import DataType
 from ..errors import OptionError
 from .bodies import bodies, can_encode_in_bulk

@@ -26,6 +26,9 @@ from itertools import takewhile
 from ...client.writer import LedgerWriter
 from ...errors import BKError, RecordRefused, Unsupported
 from ...runtime.concurrency import gather_bounded
+from ..catalog import paging
+from ..catalog.compaction_ledgers import DRAFT, REPLACED, Leftover, Leftovers, list_leftovers
+from ..catalog.streams import LogRecords
 from ..clock import Reading
 from ..context import NamespaceContext
 from ..dlsn import DLSN
@@ -33,19 +36,16 @@ from ..errors import StreamEmptyError
 from ..formats.keyed import is_tombstone
 from ..formats.segment import FIRST_WITH_SEQUENCE, NO_LEDGER, Cleaned, SegmentMetadata, Survivors
 from ..formats.transactions import stamp
-from ..names.logs import LogRecords
 from ..policies.compaction import CompactionPolicy
 from ..policies.quorums import min_quorums_in
 from ..reading.history import END, History
 from ..reading.queries import last_record
 from ..reading.segment_list import retained
-from ..retention import paging
 from ..retention.merge_choice import BUDGET_SHARE, MergeChoice, MergeRule, Run, mergeable, unmeasured
 from ..retention.policies import LAST_GRACE
 from ..retention.truncation import Truncation
 from ..settings import policy_of
 from .choice import Choice
-from .ledgers import DRAFT, REPLACED, Leftover, Leftovers, list_leftovers
 from .marking import Superseded, groups
 from .merging import merge
 from .publication import UNPUBLISHED, Overtaken, Publication

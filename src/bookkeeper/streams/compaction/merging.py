@@ -9,8 +9,8 @@ from ...client.writer import LedgerWriter
 from ...runtime import Runtime
 from ..formats.members import Member
 from ..formats.segment import NO_LEDGER, SegmentMetadata, Survivors
+from ..ledgers import StreamLedgers
 from ..retention.merge_choice import joined
-from ..segments.ledgers import StreamLedgers
 from .publication import Publication
 from .source import Source
 from .writing import SurvivorWriter

@@ -18,17 +18,18 @@ from itertools import chain
 from ...client.writer import LedgerWriter
 from ...errors import BookKeeperError, RecordChanged, RecordRefused, StreamConflictError
 from ...metadata.tree import Check, Delete, Operation, RecordTree, Write
+from ..catalog import paging
+from ..catalog.compaction_ledgers import Leftovers
+from ..catalog.intents import RecordedLedgers
+from ..catalog.streams import LogRecords
+from ..catalog.truncation_mark import Mark, load_mark
 from ..formats.label import Kind, Label, LedgerLabel, StreamLabel
 from ..formats.segment import SegmentMetadata
-from ..names.logs import LogRecords
-from ..names.segments import CODEC, SegmentList
+from ..formats.truncation import marked
+from ..ledgers import StreamLedgers
 from ..reading.segment_list import retained
-from ..retention import paging
-from ..retention.mark import Mark, load_mark
 from ..retention.truncation import MAX_ATTEMPTS
-from ..segments.intents import RecordedLedgers
-from ..segments.ledgers import StreamLedgers
-from .ledgers import Leftovers
+from ..segments.listing import CODEC, SegmentList
 
 UNPUBLISHED = -1
 """The time of a segment's first compaction until it is published."""
@@ -125,7 +126,7 @@ class Publication:
         """Read the stream's current truncation position and its segments, grouped by metadata node. Raises `Overtaken`
         if another client has truncated or rewritten the segments being compacted."""
         mark = await load_mark(self._tree, self._paths)
-        named = {name: paging.marked(some, mark.before) for name, some in (await self._list.named()).items()}
+        named = {name: marked(some, mark.before) for name, some in (await self._list.named()).items()}
         listed = retained(list(chain.from_iterable(named.values())))
         found = {each.number: each for each in listed if each.number in self._expected}
         if found:  # the older ones are truncated, so nothing depends on them

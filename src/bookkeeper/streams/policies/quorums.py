@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from ...errors import StreamMetadataError
-from ..segments.ledgers import Replication
+from ..ledgers import Replication
 
 MIN_QUORUMS = "min_quorums"
 

@@ -17,12 +17,12 @@ from urllib.parse import unquote
 from ...errors import NoSuchRecord, RecordChanged, RecordNotEmpty, StreamConflictError, StreamNotFoundError
 from ...metadata.tree import Delete
 from ...runtime.concurrency import AT_ONCE, gather_bounded
+from ..catalog.staging import MAX_ATTEMPTS, PART, SINKS, STAGING, Run, RunState, load_run, sink_path
 from ..context import NamespaceContext
 from ..errors import StagingLostError
-from ..segments.ledgers import marked_with
-from .marker import Marker, State
+from ..formats.sink_marker import Marker, State
+from ..ledgers import marked_with
 from .publisher import Publisher
-from .staging import MAX_ATTEMPTS, PART, SINKS, STAGING, Run, RunState, load_run, sink_path
 
 log = logging.getLogger(__name__)
 

@@ -39,17 +39,27 @@ from ...errors import (
 from ...metadata.tree import Create, Delete, Operation, Write
 from ...metadata.versions import Version
 from ...runtime.concurrency import gather_bounded
+from ..catalog.locks import LogLock
+from ..catalog.staging import (
+    MAX_ATTEMPTS,
+    Run,
+    RunState,
+    begin_run,
+    open_run,
+    part_path,
+    run_path,
+    sink_path,
+    token_path,
+)
 from ..context import NamespaceContext
 from ..dlsn import DLSN
 from ..errors import EpochConflictError, StagingLostError
 from ..formats.label import Kind, Label, LedgerLabel, StreamLabel, as_written
-from ..names.lock import LogLock
+from ..formats.sink_marker import Decision, Marker, PublishKey, State, decide, decode_marker, encode_marker
 from ..segments.recovery import recover_stream
 from ..settings import policy_of
 from ..stream import Stream
 from .drafts import Drafts, SegmentDraft, already_there, check_drafts, place
-from .marker import Decision, Marker, PublishKey, State, decide, decode_marker, encode_marker
-from .staging import MAX_ATTEMPTS, Run, RunState, begin_run, open_run, part_path, run_path, sink_path, token_path
 from .targets import extended
 
 CONFIRMED = "confirmed"

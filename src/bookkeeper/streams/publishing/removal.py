@@ -13,12 +13,12 @@ from contextlib import suppress
 from ...errors import IncorrectParameterError, RecordRefused, StreamConflictError, StreamMetadataError
 from ...metadata.tree import Delete, Node, Operation, RecordTree, Write
 from ...runtime.concurrency import AT_ONCE, gather_bounded
+from ..catalog.staging import sink_path
+from ..catalog.stale_records import while_absent
 from ..context import NamespaceContext
-from ..names.directories import while_absent
+from ..formats.sink_marker import State, decode_marker
 from .collecting import Collector
-from .marker import State, decode_marker
 from .publisher import Publisher
-from .staging import sink_path
 from .targets import sink_records
 
 log = logging.getLogger(__name__)

@@ -19,6 +19,7 @@ from ...client.writer import LedgerAdvWriter
 from ...errors import BKError, IncorrectParameterError, LedgerExistError, NoSuchRecord
 from ...metadata.tree import RecordTree
 from ...runtime.api import Runtime
+from ..catalog.staging import add_token, beat, open_run, token_path
 from ..clock import ClusterClock
 from ..errors import (
     CorruptEntryError,
@@ -32,12 +33,11 @@ from ..formats.entry import decode_entry
 from ..formats.keyed import Codec
 from ..formats.label import flag_as_draft
 from ..formats.records import END_TXID, LARGEST_PAYLOAD
+from ..ledgers import StreamLedgers, marked_with
 from ..policies.writing import WritePolicy
-from ..segments.ledgers import StreamLedgers, marked_with
 from ..writing.arguments import PayloadCheck, checked_batch, checked_payload, checked_value
 from ..writing.packing import Entry, EntryPacker, LargeRecord, split_at_large
 from .drafts import UNSTAMPED, SegmentDraft
-from .staging import add_token, beat, open_run, token_path
 
 
 class Staging:

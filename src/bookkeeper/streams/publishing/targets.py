@@ -16,9 +16,9 @@ from urllib.parse import unquote
 from ...errors import StreamMetadataError
 from ...metadata.transactions import TreeTransaction, transact
 from ...metadata.tree import Node, RecordTree
+from ..catalog.staging import SINKS, sink_path
 from ..context import NamespaceContext
-from .marker import Marker, decode_marker, encode_marker
-from .staging import SINKS, sink_path
+from ..formats.sink_marker import Marker, decode_marker, encode_marker
 
 MAX_BYTES = 2000
 """The limit on a marker's targets, which every batch writes again."""

@@ -20,8 +20,8 @@ from ..formats.segment import PRODUCER_STATE, SegmentMetadata, Truncation
 from ..formats.stored import StoredRecords
 from ..formats.transactions import OFFSET_BITS, TransactionKey, stamp
 from ..formats.visibility import ALL_VISIBLE, Visibility
-from ..names.windows import NEWEST, omits_older
 from ..segments.store import SegmentStore
+from ..segments.windows import NEWEST, omits_older
 from ..transactions.index import AbortedIndex
 from ..transactions.notices import Outcomes
 from .extents import Head, read_extents

@@ -9,17 +9,17 @@ from functools import cached_property
 
 from ...errors import BKError, NoSuchLedgerError, NoSuchLedgerOnMetadataError
 from ...runtime.api import Runtime
+from ..catalog.paths import LogPaths
+from ..catalog.truncation_mark import Mark, read_mark
 from ..context import NamespaceContext
 from ..dlsn import DLSN
 from ..errors import lost_segment
 from ..formats.segment import SegmentMetadata, Truncation
-from ..names.paths import LogPaths
-from ..names.windows import NEWEST, Focus, Window, omits_newer, omits_older
-from ..retention.mark import Mark, read_mark
 from ..retention.offloaded import Offloaded, OffloadIndex, with_copies
 from ..rows.schema import StreamSchema
 from ..segments.store import SegmentStore
 from ..segments.tags import first_unseen, has_issuer
+from ..segments.windows import NEWEST, Focus, Window, omits_newer, omits_older
 from ..transactions.index import AbortedIndex
 from ..transactions.notices import Outcomes
 from .archived import ArchivedSegment

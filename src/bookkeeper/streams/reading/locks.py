@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable
 from ...errors import IncorrectParameterError, NoSuchRecord
 from ...metadata.tree import RecordTree
 from ...runtime.shielding import shielded
+from ..catalog.locks import LogLock
 from ..dlsn import DLSN
-from ..names.lock import LogLock
 from .subscriptions import Subscriptions
 
 

@@ -12,8 +12,8 @@ from ...errors import IncorrectParameterError, NoSuchLedgerError
 from ..dlsn import DLSN
 from ..errors import StreamEmptyError
 from ..formats.segment import SegmentMetadata, Truncation
-from ..names.windows import ALL, Window, omits_newer, omits_older
 from ..segments.tags import check_position
+from ..segments.windows import ALL, Window, omits_newer, omits_older
 from .history import END, History
 from .records import Record, batch_type
 from .seek import ScanOptions, resolve

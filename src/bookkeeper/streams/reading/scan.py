@@ -17,10 +17,10 @@ from ..dlsn import DLSN
 from ..errors import CorruptEntryError, EndOfStreamError, LostSegmentError
 from ..formats.records import END, END_TXID
 from ..formats.segment import SegmentMetadata, Truncation
-from ..names.windows import Focus, Window
 from ..rows.schema import StreamSchema
 from ..segments.store import segments_from
 from ..segments.tags import issued
+from ..segments.windows import Focus, Window
 from .compacted import originals
 from .history import History
 from .lost import LostRecords, lost_entries, lost_ledger, salvage

@@ -28,12 +28,12 @@ from ..errors import TruncatedError
 from ..formats.first_entry import legacy_tag, verifiable
 from ..formats.records import END_TXID
 from ..formats.segment import SegmentMetadata, Truncation
-from ..names import windows
-from ..names.windows import ALL, Focus, Window
 from ..retention.offloaded import Offloaded, with_copies
+from ..segments import windows
 from ..segments.abandoned import Abandoned
 from ..segments.store import segments_from
 from ..segments.tags import check_position, first_unseen, follows_purged_anchor, issued
+from ..segments.windows import ALL, Focus, Window
 from ..writing.arguments import epoch_ms
 from .history import END, History
 from .original import known_end

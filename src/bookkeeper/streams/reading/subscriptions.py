@@ -30,13 +30,13 @@ from ...errors import (
 )
 from ...metadata.transactions import MAX_ATTEMPTS
 from ...metadata.tree import Delete, Node, RecordTree, Write
+from ..catalog.locks import LogLock
+from ..catalog.paths import LogPaths
 from ..dlsn import DLSN, stored_text
 from ..errors import SegmentFormatError
 from ..formats.segment import SegmentMetadata
-from ..names.lock import LogLock
-from ..names.paths import LogPaths
-from ..names.windows import omits_newer
 from ..segments.tags import check_position, issued
+from ..segments.windows import omits_newer
 from .starts import EARLIEST, checked_position
 
 

@@ -18,8 +18,8 @@ from ..formats.keyed import decode_keyed, stamped_from, time_range
 from ..formats.kinds import CLOCK_TXIDS, record_time
 from ..formats.segment import MAX_LEAD_MS, PRODUCER_STATE, SegmentMetadata, has_bounded_times
 from ..formats.stored import StoredRecords
-from ..names.windows import omits_newer
 from ..segments.store import segments_from
+from ..segments.windows import omits_newer
 from .history import END, History
 from .original import Originals, StillOpen
 from .segment_list import first_retained, has_gap, missing_ledger, retained, still_retained, with_offsets

@@ -23,9 +23,9 @@ from ..formats.decoding import decode_stored
 from ..formats.kinds import is_user
 from ..formats.records import END, END_TXID
 from ..formats.segment import FIRST_NUMBERED, FIRST_WITH_SEQUENCE, SegmentMetadata, Truncation
-from ..names.windows import Focus
 from ..retention.offloaded import Offloaded, with_copies
 from ..segments.store import SegmentStore
+from ..segments.windows import Focus
 from .archived import differs_from_ledger, file_contents, ledger_contents
 from .history import History
 from .original import visible_end

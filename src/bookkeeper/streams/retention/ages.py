@@ -11,10 +11,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from ...client.clocks import TOLERANCE_MS
+from ..catalog.truncation_mark import Sightings
 from ..formats.segment import SegmentMetadata
-
-Sightings = tuple[tuple[int, int], ...]
-"""Ascending pairs (segment, time): all segments up to this number were completed before this time."""
 
 RESOLUTION = 100
 """Sightings are at least `max_age` divided by this apart, which bounds their number."""

@@ -14,7 +14,7 @@ from typing import cast
 
 from ...errors import ConfigurationError
 from ..dlsn import DLSN
-from ..formats.segment import FIRST_NUMBERED, FIRST_WITH_TRUNCATION, SegmentMetadata, Truncation
+from ..formats.segment import SegmentMetadata, Truncation
 
 MIN_KEPT = 1
 """Completed segments that every stream keeps."""
@@ -109,29 +109,6 @@ def attainable(segments: Sequence[SegmentMetadata], before: DLSN) -> DLSN:
     completed = _completed(segments)
     end = completed[-1].following if completed else DLSN(0, 0, 0)
     return min(before, end)
-
-
-def marks(segments: Sequence[SegmentMetadata], before: DLSN) -> list[tuple[SegmentMetadata, SegmentMetadata]]:
-    """Return the old and new metadata of each segment that truncation before a position changes, oldest first."""
-    changes = []
-    for segment in _completed(segments):
-        marked = _marked(segment, before)
-        if marked != segment:
-            changes.append((segment, marked))
-    return changes
-
-
-def _marked(segment: SegmentMetadata, before: DLSN) -> SegmentMetadata:
-    """Return a segment's metadata with its records before `before` flagged as truncated. No flag is ever undone."""
-    if segment.truncation is Truncation.TRUNCATED or segment.version < FIRST_NUMBERED:
-        return segment
-    if before.segment < segment.number:
-        return segment
-    if before.segment > segment.last_number or segment.position(segment.last_entry, segment.last_slot) < before:
-        return segment.truncate(None)
-    if segment.version >= FIRST_WITH_TRUNCATION and segment.first < before:
-        return segment.truncate(before)
-    return segment
 
 
 def _completed(segments: Sequence[SegmentMetadata]) -> list[SegmentMetadata]:

@@ -32,13 +32,13 @@ from ...errors import (
 from ...metadata.transactions import MAX_ATTEMPTS
 from ...metadata.tree import Check, Create, Delete, Operation, RecordTree
 from ...record_format import RecordFormat, Style
+from ..catalog.naming import is_reserved
+from ..catalog.paths import OFFLOAD_INDEX, LogPaths
+from ..catalog.truncation_mark import Mark, load_mark, read_mark
 from ..formats.segment import SegmentMetadata, Truncation, decode_segment, encode_segment
-from ..names import windows
-from ..names.naming import is_reserved
-from ..names.paths import OFFLOAD_INDEX, LogPaths
-from ..names.windows import MARGIN, Focus, Window, omits_newer
-from .choice import marks
-from .mark import Mark, load_mark, read_mark
+from ..formats.truncation import marks
+from ..segments import windows
+from ..segments.windows import MARGIN, Focus, Window, omits_newer
 
 DELETED_AT_ONCE = 100
 

@@ -25,9 +25,9 @@ from ...errors import ConfigurationError, IncorrectParameterError, StreamMetadat
 from ...types import DigestType
 from ..formats.codec import Compression
 from ..formats.keyed import Codec
+from ..ledgers import Replication
 from ..policies.compaction import CompactionPolicy, MergingPolicy
 from ..policies.writing import Visibility, WritePolicy
-from ..segments.ledgers import Replication
 from .choice import MIN_KEPT, OffloadedFiles, RetentionMode, RetentionPolicy
 
 P = TypeVar("P", CompactionPolicy, MergingPolicy)

@@ -24,22 +24,23 @@ from typing import NamedTuple, Protocol
 
 from ...errors import NoSuchRecord, RecordChanged, RecordExists, StreamConflictError, StreamNotFoundError, Unsupported
 from ...metadata.tree import Check, Create, Delete, Operation, RecordTree
+from ..catalog.pages import is_page
+from ..catalog.paging import create_page
+from ..catalog.paths import LogPaths
+from ..catalog.truncation_mark import NOWHERE, Mark, load_mark
 from ..dlsn import DLSN, LOWER_BOUND
 from ..errors import SegmentFormatError
 from ..formats.label import Cut
 from ..formats.segment import SegmentMetadata, encode_segment
 from ..formats.segment import Truncation as Marking
-from ..names.pages import is_page
-from ..names.paths import LogPaths
-from ..names.segments import CODEC, SegmentList
-from ..names.windows import ALL, Focus, omits_newer
-from ..segments.ledgers import LedgerCheck, stores
+from ..formats.truncation import marked
+from ..ledgers import LedgerCheck, stores
+from ..segments.listing import CODEC, SegmentList
 from ..segments.tags import issued, tagged_in
+from ..segments.windows import ALL, Focus, omits_newer
 from .ages import with_safe_times, with_sighting
 from .choice import OffloadedFiles, RetentionMode, RetentionPolicy, attainable, cut, deletable, expired
-from .mark import NOWHERE, Mark, load_mark
 from .offloaded import Offloaded, with_copies
-from .paging import create_page, marked
 
 log = logging.getLogger(__name__)
 

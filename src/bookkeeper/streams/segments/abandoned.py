@@ -21,13 +21,13 @@ from ...errors import BookieRequestError, BookKeeperError, NoSuchEntryError, NoS
 from ...metadata.tree import RecordTree
 from ...runtime import TaskScope
 from ...runtime.waiting.backoff import Backoff
+from ..catalog.paths import INPROGRESS, LogPaths
 from ..formats.entry import decode_entry
 from ..formats.kinds import is_content
 from ..formats.segment import SegmentMetadata
-from ..names.paths import INPROGRESS, LogPaths
-from ..names.windows import NEWEST
-from .ledgers import MAX_TRAILING_CONTROLS
+from ..ledgers import MAX_TRAILING_CONTROLS
 from .store import SegmentStore
+from .windows import NEWEST
 
 log = logging.getLogger(__name__)
 

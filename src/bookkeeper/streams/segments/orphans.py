@@ -23,9 +23,9 @@ from ...metadata.cluster_state.orphan_counts import OrphanCounts, publish_counts
 from ...metadata.tree import Create, Delete, RecordTree
 from ...metadata.update import remove_ledger
 from ...metadata.versions import Version
+from ..catalog.intents import INTENTS, Intent
 from ..clock import ClusterClock, Reading
-from .intents import INTENTS, Intent
-from .ledgers import MARK, marked_with
+from ..ledgers import MARK, marked_with
 
 log = logging.getLogger(__name__)
 

@@ -21,7 +21,7 @@ from ..formats.entry import decode_entry
 from ..formats.kinds import is_content
 from ..formats.label import last_record
 from ..formats.segment import SegmentMetadata
-from .ledgers import MAX_TRAILING_CONTROLS
+from ..ledgers import MAX_TRAILING_CONTROLS
 from .store import SegmentStore, start_sequence_id
 
 log = logging.getLogger(__name__)

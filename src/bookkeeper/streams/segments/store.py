@@ -14,7 +14,7 @@ from ...errors import StreamStateError
 from ..errors import EndOfStreamError, TxidOrderError
 from ..formats.records import END_TXID
 from ..formats.segment import FIRST_WITH_SEQUENCE, SegmentMetadata
-from ..names.windows import Focus
+from .windows import Focus
 
 
 @dataclass(frozen=True, slots=True)

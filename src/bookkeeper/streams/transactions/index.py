@@ -23,9 +23,9 @@ from ...errors import (
 )
 from ...metadata.tree import Check, Create, Node, RecordTree, Write
 from ...record_format import RecordFormat, Style
+from ..catalog.paths import LogPaths
+from ..catalog.truncation_mark import load_mark
 from ..formats.visibility import Visibility
-from ..names.paths import LogPaths
-from ..retention.mark import load_mark
 from .notices import Notices
 
 PAGE_RECORDS = 1 << 17

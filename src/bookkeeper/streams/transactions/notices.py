@@ -13,8 +13,8 @@ from contextlib import aclosing
 from ...errors import StreamMetadataError, StreamStateError
 from ...metadata.tree import Node, RecordTree
 from ...record_format import RecordFormat, Style
+from ..catalog.paths import TRANSACTIONS
 from ..formats.transactions import Transaction, TransactionKey
-from ..names.paths import TRANSACTIONS
 
 COMPLETE = b"complete"
 READ_ATTEMPTS = 3

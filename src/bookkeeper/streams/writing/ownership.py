@@ -12,7 +12,7 @@ from functools import partial
 
 from ...errors import LockError
 from ...runtime.tasks import call_guarded, first_completed
-from ..names.lock import LogLock
+from ..catalog.locks import LogLock
 
 LossCallback = Callable[[Exception], object]
 

@@ -18,11 +18,11 @@ from ...client.arguments import Payload, check_payloads, chunks
 from ...errors import IncorrectParameterError, NotOwnerError
 from ...runtime.api import Runtime
 from ...runtime.shielding import shielded
+from ..catalog.locks import LogLock
 from ..dlsn import DLSN
 from ..errors import SchemaError
 from ..formats.keyed import KeyedRecord, key_of
 from ..formats.segment import NO_TXID
-from ..names.lock import LogLock
 from ..policies.writing import WritePolicy
 from ..rows.schema import StreamSchema
 from ..segments.recovery import recover_stream

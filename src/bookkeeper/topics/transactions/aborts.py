@@ -10,12 +10,12 @@ from typing import NamedTuple
 from ...errors import NoSuchRecord, StreamMetadataError, StreamNotFoundError
 from ...metadata.transactions import TreeTransaction, transact
 from ...record_format import RecordFormat, Style
+from ...streams.catalog.lock_members import BROKER_ROLE
 from ...streams.formats.segment import PRODUCER_STATE
 from ...streams.formats.transactions import Participant, Transaction, TransactionKey
-from ...streams.names.members import BROKER_ROLE
-from ...streams.names.windows import NEWEST
 from ...streams.operations import Streams
 from ...streams.reading.decisions import ALL_OFFSETS
+from ...streams.segments.windows import NEWEST
 from ...streams.stream import Stream
 from ..catalog import Topics
 

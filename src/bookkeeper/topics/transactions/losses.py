@@ -16,8 +16,8 @@ from itertools import count
 
 from ...metadata.tree import Write
 from ...runtime.steps import in_steps
+from ...streams.catalog.paths import DROPPED
 from ...streams.formats.transactions import Transaction
-from ...streams.names.paths import DROPPED
 from ...streams.operations import Streams
 from ..catalog import Topics
 from ..groups import (

@@ -17,9 +17,9 @@ from bookkeeper.errors import BookKeeperError
 from bookkeeper.metadata.stores.memory import MemoryDriver
 from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.restoring.access_copy import AccessCopy
+from bookkeeper.streams.catalog.namespaces import CLUSTER
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.formats.binding import Binding, encode_binding
-from bookkeeper.streams.names.namespaces import CLUSTER
 from bookkeeper.topics.acls import Acl, Operation, Permission, ResourceType
 from bookkeeper.topics.credentials import ByUser, Credential, Credentials
 

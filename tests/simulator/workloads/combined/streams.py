@@ -16,8 +16,8 @@ from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.spark.writing.committing import commit, end_runs
 from bookkeeper.spark.writing.sink_options import MergePolicy
 from bookkeeper.spark.writing.tasks import Batch, TaskResult, TaskWriter
+from bookkeeper.streams.catalog.namespaces import CLUSTER, bind
 from bookkeeper.streams.formats.binding import Binding, encode_binding
-from bookkeeper.streams.names.namespaces import CLUSTER, bind
 from bookkeeper.streams.segments.tags import ledger_ids
 from bookkeeper.topics.catalog import Topics
 

@@ -19,8 +19,8 @@ from bookkeeper.errors import BookKeeperError, StreamStateError
 from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.errors import EndOfStreamError, TruncatedError
+from bookkeeper.streams.formats.sink_marker import PublishKey
 from bookkeeper.streams.policies.writing import WritePolicy
-from bookkeeper.streams.publishing.marker import PublishKey
 from bookkeeper.streams.reading.reader import EARLIEST, Record
 from bookkeeper.streams.writing.writer import StreamWriter
 

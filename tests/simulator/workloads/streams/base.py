@@ -9,7 +9,7 @@ from bookkeeper.client.client import BookKeeper
 from bookkeeper.client.writer import LedgerAdvWriter, LedgerWriter
 from bookkeeper.metadata.tree import RecordTree
 from bookkeeper.namespace.namespace import Namespace
-from bookkeeper.streams.segments.ledgers import Replication, StreamLedgers
+from bookkeeper.streams.ledgers import Replication, StreamLedgers
 
 from ..simulation import Simulation
 

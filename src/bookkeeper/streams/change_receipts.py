@@ -20,8 +20,8 @@ from ..errors import BookKeeperError, MetadataStoreError, text_of
 from ..metadata.cluster_state.backup_status import request_backup
 from ..runtime.shielding import shielded
 from ..runtime.tasks import both
+from .catalog.receipts import Receipt, Receipts
 from .formats.label import Decision, Kind, Label
-from .segments.receipts import Receipt, Receipts
 
 log = logging.getLogger(__name__)
 

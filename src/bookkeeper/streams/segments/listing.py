@@ -22,9 +22,9 @@ from typing import Any, Generic, TypeVar
 
 from ...errors import StreamNotFoundError, StreamStateError
 from ...metadata.tree import Listing, RecordTree
+from ..catalog.pages import count_segments, is_page, page_numbers, segment_records
+from ..catalog.paths import LogPaths, completed_name, inprogress_name, names_of_interest_to_a_writer
 from ..formats.segment import decode_segment
-from .pages import count_segments, is_page, page_numbers, segment_records
-from .paths import LogPaths, completed_name, inprogress_name, names_of_interest_to_a_writer
 from .windows import Focus, Listed, Window, around, by_number, extends, index_of, numbers_of
 
 S = TypeVar("S")

@@ -34,10 +34,12 @@ from ...metadata.versions import Version
 from ...record_format import RecordFormat, Style
 from ..dlsn import DLSN, stored_text
 from ..formats.label import Cut
-from ..names.paths import LogPaths, check_layout
-from .ages import Sightings
+from .paths import LogPaths, check_layout
 
 NOWHERE = DLSN(0, 0, 0)
+
+Sightings = tuple[tuple[int, int], ...]
+"""Ascending pairs (segment, time): all segments up to this number were completed before this time."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from ...metadata.tree import Listing
-from .pages import MERGED, count_numbers, is_page, page_name, page_numbers
-from .paths import COMPLETED, completed_name, inprogress_name
+from ..catalog.pages import MERGED, count_numbers, is_page, page_name, page_numbers
+from ..catalog.paths import COMPLETED, completed_name, inprogress_name
 
 S = TypeVar("S")
 

@@ -28,8 +28,8 @@ from ...errors import (
 )
 from ...metadata.tree import Create, Delete, Operation, RecordTree
 from ...record_format import RecordFormat, Style
-from ..names.paths import LogPaths
-from .ledgers import MARK, LedgerCheck, StreamLedgers, is_unused
+from ..ledgers import MARK, LedgerCheck, StreamLedgers, is_unused
+from .paths import LogPaths
 
 INTENTS = ".intents"
 

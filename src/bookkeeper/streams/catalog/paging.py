@@ -14,12 +14,11 @@ from itertools import groupby
 
 from ...errors import RecordRefused
 from ...metadata.tree import Create, Delete, Operation, RecordTree
-from ..dlsn import DLSN
 from ..formats.segment import SegmentMetadata, decode_segment, encode_segment
-from ..names.pages import encode_page, is_merged, page_name
-from ..names.paths import COMPLETED, LogPaths
-from .choice import marks
-from .mark import Mark, load_mark
+from ..formats.truncation import marked
+from .pages import encode_page, is_merged, page_name
+from .paths import COMPLETED, LogPaths
+from .truncation_mark import Mark, load_mark
 
 PAGE_SEGMENTS = 500
 """Segments per page, if one transaction holds that many."""
@@ -29,12 +28,6 @@ UNPAGED = 50
 
 BACKLOG_PER_CALL = 2_000
 """Segments paged per call in addition to those being added. Bounds the delay of one roll or publish."""
-
-
-def marked(segments: Sequence[SegmentMetadata], before: DLSN) -> list[SegmentMetadata]:
-    """Return the metadata of these completed segments, with the records before a position flagged as truncated."""
-    changed = {old.number: new for old, new in marks(segments, before)}
-    return [changed.get(segment.number, segment) for segment in segments]
 
 
 def create_page(paths: LogPaths, segments: Sequence[SegmentMetadata]) -> Create:

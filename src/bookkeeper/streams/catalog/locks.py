@@ -26,7 +26,7 @@ from ...metadata.tree import Check, EphemeralNode, Operation, RecordTree, Writte
 from ...runtime import Runtime, TaskScope
 from ...runtime.shielding import shielded
 from ...runtime.waiting.backoff import Backoff, Pauses
-from .members import Identity, identity, in_order, member_data, member_prefix, process_in
+from .lock_members import Identity, identity, in_order, member_data, member_prefix, process_in
 
 log = logging.getLogger(__name__)
 

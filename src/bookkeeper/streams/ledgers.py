@@ -9,19 +9,19 @@ from copy import copy
 from dataclasses import dataclass, field, replace
 from typing import Self
 
-from ...client.arguments import LedgerShape
-from ...client.client import BookKeeper
-from ...client.context import Placement
-from ...client.deletion import fence_segment
-from ...client.placement.machines import usable
-from ...client.reader import LedgerReader
-from ...client.writer import LedgerAdvWriter, LedgerWriter
-from ...errors import BKError, NoSuchEntryError, NoSuchLedgerError, NoSuchLedgerOnMetadataError
-from ...metadata.ledger_metadata import STREAM_MARK, LedgerMetadata
-from ...metadata.update import remove_ledger
-from ...types import BookieId, DigestType, Quorums, WriteFlag
-from ..clock import ClusterClock
-from ..formats.segment import FIRST_NUMBERED, SegmentMetadata
+from ..client.arguments import LedgerShape
+from ..client.client import BookKeeper
+from ..client.context import Placement
+from ..client.deletion import fence_segment
+from ..client.placement.machines import usable
+from ..client.reader import LedgerReader
+from ..client.writer import LedgerAdvWriter, LedgerWriter
+from ..errors import BKError, NoSuchEntryError, NoSuchLedgerError, NoSuchLedgerOnMetadataError
+from ..metadata.ledger_metadata import STREAM_MARK, LedgerMetadata
+from ..metadata.update import remove_ledger
+from ..types import BookieId, DigestType, Quorums, WriteFlag
+from .clock import ClusterClock
+from .formats.segment import FIRST_NUMBERED, SegmentMetadata
 
 log = logging.getLogger(__name__)
 

@@ -22,8 +22,8 @@ from typing import NamedTuple
 from ...errors import NoSuchRecord, RecordRefused, StreamMetadataError
 from ...metadata.tree import Check, Create, Delete, RecordTree
 from ..formats.segment import SegmentMetadata, decode_segment, encode_segment
-from ..names.paths import LogPaths
-from ..segments.ledgers import LedgerCheck, StreamLedgers, is_marked, stores
+from ..ledgers import LedgerCheck, StreamLedgers, is_marked, stores
+from .paths import LogPaths
 
 DRAFT, UNUSED, REPLACED = "draft", "unused", "replaced"
 

@@ -11,9 +11,9 @@ from contextlib import aclosing
 
 from ...errors import StreamMetadataError
 from ...metadata.tree import RecordTree
-from .logs import Logs
-from .naming import stream_name
-from .paths import LogPaths
+from ..catalog.naming import stream_name
+from ..catalog.paths import LogPaths
+from ..catalog.streams import Logs
 
 PARTS = ".subnamespaces"
 

@@ -17,9 +17,9 @@ from typing import Generic, Protocol, TypeVar
 from ...errors import BookKeeperError, LockError, NoSuchRecord, NotOwnerError, RecordChanged, StreamStateError
 from ...metadata.tree import Operation, RecordTree, Write, Written
 from ...runtime.transitions import Transitions
-from .lock import LogLock
-from .logs import LogRecords
+from .locks import LogLock
 from .paths import encode_number
+from .streams import LogRecords
 
 log = logging.getLogger(__name__)
 

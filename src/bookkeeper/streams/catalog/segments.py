@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from ...errors import NoSuchRecord, NotOwnerError, RecordChanged, RecordExists, StreamStateError
 from ...metadata.api import ANY, Versioned
 from ...metadata.tree import Create, Delete, Operation, RecordTree, Write, Written
-from .logs import LogRecords
 from .paths import completed_name, encode_number, inprogress_name
+from .streams import LogRecords
 
 
 class LogHead:

@@ -13,8 +13,8 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 from dataclasses import dataclass, field
 
-from ...metadata.stores.records.store import RoleRefused
-from ...metadata.tree import (
+from ..metadata.stores.records.store import RoleRefused
+from ..metadata.tree import (
     EphemeralNode,
     Listing,
     Node,
@@ -25,7 +25,7 @@ from ...metadata.tree import (
     check_directory,
     check_path,
 )
-from ...runtime import Runtime
+from ..runtime import Runtime
 
 MAX_PATHS = 256
 """A group with this many records and directories accepts no more. A longer `get_many` joins no group."""

@@ -31,7 +31,6 @@ from ...errors import (
 from ...metadata.api import Versioned
 from ...metadata.tree import Check, Create, Delete, EphemeralNode, Node, Operation, RecordTree, Write
 from ...runtime.concurrency import concurrently
-from .directories import drop_name
 from .naming import is_reserved, stream_name
 from .pages import segment_records
 from .paths import (
@@ -47,7 +46,8 @@ from .paths import (
     parse_max_segment,
     parse_max_txid,
 )
-from .retired import is_retired, shows_retired
+from .retired_names import is_retired, shows_retired
+from .stale_records import drop_name
 
 MOVED_AT_ONCE = 1000
 PARENTS_CHECKED = 200

@@ -16,8 +16,8 @@ from functools import lru_cache
 
 from ...errors import RecordRefused
 from ...metadata.tree import Delete, Node, RecordTree
-from .directories import delete_each
 from .paths import RETIRED, RETIRED_NAMES, LogPaths
+from .stale_records import delete_each
 
 _HEAD = b"BR\x01"
 _ALL = (1 << RETIRED_NAMES) - 1

@@ -37,7 +37,7 @@ from ...metadata.tree import Create, Delete, RecordTree
 from ...runtime.concurrency import gather_bounded
 from ...runtime.tasks import overlapped
 from ..formats.label import COMMITTED, Label, LedgerLabel
-from .ledgers import StreamLedgers, marked_with
+from ..ledgers import StreamLedgers, marked_with
 
 log = logging.getLogger(__name__)
 

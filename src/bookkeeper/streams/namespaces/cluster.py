@@ -18,8 +18,8 @@ from ...errors import BookKeeperError, ConfigurationError, RecordExists
 from ...metadata import open_driver
 from ...metadata.tree import RecordTree
 from ...metadata.uri import parse_service_uri
+from ..catalog.namespaces import CLUSTER
 from ..formats.binding import Binding
-from .namespaces import CLUSTER
 
 PROBE_SECONDS = 10.0
 

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 
 from ...metadata.tree import Node, RecordTree
 from ...runtime.concurrency import AT_ONCE, concurrently
+from ..catalog.paths import IDENTIFIER, KAFKA
 from ..formats.binding import HEAD
-from .paths import IDENTIFIER, KAFKA
 
 _CLUSTER_NODE = re.compile(r"L?\d+|ID-.*|idgen.*|available|cookies|underreplication")
 

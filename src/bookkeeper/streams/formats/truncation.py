@@ -1,0 +1,40 @@
+"""Works out how a truncation changes the metadata of segments (spec streams §10.1). No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from ..dlsn import DLSN
+from .segment import FIRST_NUMBERED, FIRST_WITH_TRUNCATION, SegmentMetadata, Truncation
+
+
+def marks(segments: Sequence[SegmentMetadata], before: DLSN) -> list[tuple[SegmentMetadata, SegmentMetadata]]:
+    """Return the old and new metadata of each segment that truncation before a position changes, oldest first."""
+    changes = []
+    for segment in segments:
+        if not segment.completed:
+            break
+        flagged = _flagged(segment, before)
+        if flagged != segment:
+            changes.append((segment, flagged))
+    return changes
+
+
+def marked(segments: Sequence[SegmentMetadata], before: DLSN) -> list[SegmentMetadata]:
+    """Return the metadata of these completed segments, with the records before a position flagged as truncated."""
+    changed = {old.number: new for old, new in marks(segments, before)}
+    return [changed.get(segment.number, segment) for segment in segments]
+
+
+def _flagged(segment: SegmentMetadata, before: DLSN) -> SegmentMetadata:
+    """Return a segment's metadata with its records before `before` flagged as truncated. No flag is ever undone."""
+    if segment.truncation is Truncation.TRUNCATED or segment.version < FIRST_NUMBERED:
+        return segment
+    if before.segment < segment.number:
+        return segment
+    last_record = segment.position(segment.last_entry, segment.last_slot)
+    if before.segment > segment.last_number or last_record < before:
+        return segment.truncate(None)
+    if segment.version >= FIRST_WITH_TRUNCATION and segment.first < before:
+        return segment.truncate(before)
+    return segment
