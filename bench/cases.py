@@ -86,7 +86,9 @@ CASES = {
         {"pairs": 1, "peers": _JAVA["peers"], "days": 4},
     ),
     "leftovers": Case("leftovers", "log sizes and listings after many deletions", {"pairs": 5, "scale": 1.0}),
-    "pulsar": Case("compare.pulsar", "a Pulsar broker on both kinds of bookie", _JAVA | {"warm": 120.0}),
+    "pulsar": Case(
+        "compare.pulsar", "a Pulsar broker on both kinds of bookie (can write over 70 GB)", _JAVA | {"warm": 120.0}
+    ),
     "targets": Case(
         "targets",
         "the speed targets, against Java and an earlier checkout",
