@@ -208,6 +208,7 @@ nav:
   - Development:
       - CONTRIBUTING.md
       - docs/testing.md
+      - docs/terms.md
   - Specification:
       - docs/spec/README.md
       - docs/spec/design.md
