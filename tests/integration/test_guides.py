@@ -18,7 +18,7 @@ def test_the_guides_to_streams(tmp_path):
         for name in "retention", "read-only-jobs", "revoke-profile":
             shell.follow(page(f"operate/{name}.md"))
         assert shell.run("bookkeeper stream read stock --keys") == "cake\t5\ntea\t4\n"
-        assert "nothing is wrong" in shell.run("bookkeeper stream verify events")
+        assert "nothing is wrong" in shell.run("bookkeeper stream verify visits")
         assert shell.run("python3 examples/key_value_store.py app.profile <<< 'get size'") == "open\nsize is 11\n"
 
 
