@@ -224,7 +224,7 @@ def test_the_manual_lists_the_same_layers():
 
 def test_the_broker_imports_only_formats_and_shared_state_from_streams(modules):
     names = [name for module in modules if module.top == "broker" for _, name in module.imports]
-    allowed = {"formats", "dlsn", "context", "features"}
+    allowed = {"formats", "dlsn", "context", "brokers"}
     assert {name[2] for name in names if name[1:2] == ("streams",)} <= allowed
 
 
@@ -312,7 +312,7 @@ def test_the_broker_and_spark_leave_reading_to_the_cursor(modules):
     for folder, allowed in READ_INTERFACES.items():
         names = [name for module in modules if module.path.startswith(folder) for _, name in module.imports]
         inner = [name[2:4] for name in names if name[:2] == ("bookkeeper", "streams")]
-        assert {".".join(name) for name in inner if name[0] in ("reading", "names", "stream")} == allowed
+        assert {".".join(name) for name in inner if name[0] in ("reading", "catalog", "stream")} == allowed
 
 
 def test_imports_within_the_package_are_relative(modules):
