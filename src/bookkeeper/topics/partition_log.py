@@ -39,10 +39,10 @@ from ..streams.errors import CorruptEntryError
 from ..streams.formats.decoding import decode_stored
 from ..streams.formats.segment import PRODUCER_STATE, SegmentMetadata, Truncation
 from ..streams.formats.transactions import stamp
-from ..streams.names.windows import NEWEST, is_same_list, omits_older, only_appended
 from ..streams.reading.seek import position_of
 from ..streams.reading.segment_list import has_gap, with_offsets
 from ..streams.reading.times import find_offset_at_latest_time, find_offset_at_time
+from ..streams.segments.windows import NEWEST, is_same_list, omits_older, only_appended
 from ..streams.stream import Stream
 from .offsets import end_of_epoch, epoch_of, start_offset
 
