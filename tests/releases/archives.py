@@ -3,17 +3,22 @@
 The latter keep the recording programs working between releases, and cover the formats that no release has yet.
 """
 
+import asyncio
+import os
 from pathlib import Path
 
 import pytest
 
-from .record import ARCHIVES, RELEASES, SUFFIX
+from tests.support.commands import run_command
+
+from .cluster import URI
+from .record import ARCHIVES, DATA, RELEASES, SUFFIX
 
 CURRENT = Path("current")
 """Stands for a release's directory."""
 
-NEWEST = max(RELEASES, key=lambda release: (release / "surface.txt").stat().st_size)
-"""The release that users upgrade from. Its API is the largest, because no release removes anything."""
+NEWEST = DATA / "f891ebe1"
+"""The release that users upgrade from, 0.7.0. Only its public surface is recorded."""
 
 
 def is_older(archive):
@@ -37,3 +42,10 @@ def case(archive, *others, long=False):
     """Return the parameters of a test. It is long if it must first write its archive."""
     name = "-".join([archive.parent.name, *filter(None, [engine_of(archive)]), *others])
     return pytest.param(archive, *others, id=name, marks=[pytest.mark.long] * (long or archive.parent == CURRENT))
+
+
+def upgrade(*where):
+    """Run `metadata upgrade` on the unpacked cluster in the working directory. `where` selects another store."""
+    words = ["metadata", "upgrade", "--force", *(where or ("--uri", URI))]
+    ended = asyncio.run(run_command(words, os.environ, together=True, cwd=Path.cwd()))
+    assert ended.code == 0, ended.out.decode()

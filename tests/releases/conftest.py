@@ -4,7 +4,7 @@ from bookkeeper.spark.session import close_idle
 from tests.long.process import ROOT
 from tests.support.golden import extract
 
-from .archives import CURRENT
+from .archives import CURRENT, upgrade
 from .record import write_archive
 
 
@@ -22,3 +22,9 @@ def unpacked(archive, current_archives, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     yield
     close_idle()  # all archives have the same URI, so the next test would reuse a connection to this one
+
+
+@pytest.fixture
+def upgraded(unpacked):
+    """Like `unpacked`, after `metadata upgrade`."""
+    upgrade()

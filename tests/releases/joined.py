@@ -12,6 +12,7 @@ role `write`, and a producer's batches that are stored as they came, in each cod
 import contextlib
 import json
 import os
+from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
@@ -41,7 +42,9 @@ PUBLISHED = bookkeeper.PublishKey("sink", 0)
 
 
 def running():
-    return node.running(*JOIN, "--broker", "--bookies", "3")
+    """The only node runs the store, so an old cluster is upgraded while that node waits for its broker."""
+    upgrade = partial(command, "metadata", "upgrade", "--force", "--conf", "conf/node.conf")
+    return node.running(*JOIN, "--broker", "--bookies", "3", if_refused=upgrade)
 
 
 def open_namespace():

@@ -67,12 +67,20 @@ FILES = {"logs": "app.log", "deliveries": "1.txt", "cumulative": "all.txt"}
 
 
 @contextlib.contextmanager
-def running(*options):
+def running(*options, if_refused=None):
+    """Run the node. `if_refused` is called if its broker asks for `metadata upgrade`."""
+
+    def has_logged(*texts):
+        return node.poll() is not None or any(text in log.read_text() for text in texts)
+
     command = [sys.executable, "-m", "bookkeeper", "node", "--dir", ROOT, "--conf", "node.conf", "--namespace", "/logs"]
     command += ["--status-address", f"127.0.0.1:{free_port(8)}", *options]
     with (log := Path("node.log")).open("w") as output, subprocess.Popen(command, stdout=output, stderr=output) as node:
         try:
-            wait_until(lambda: node.poll() is not None or "node is ready" in log.read_text(), "the node is ready", 240)
+            wait_until(lambda: has_logged("node is ready", "metadata upgrade"), "the node has started", 240)
+            if if_refused and "metadata upgrade" in log.read_text():
+                if_refused()
+            wait_until(lambda: has_logged("node is ready"), "the node is ready", 240)
             assert node.poll() is None, log.read_text()
             yield
         finally:

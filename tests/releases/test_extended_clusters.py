@@ -42,7 +42,7 @@ def archive(request):
 
 
 @pytest.fixture
-def engine(archive, unpacked):
+def engine(archive, upgraded):
     """The storage engine of the cluster in the working directory."""
     return engine_of(archive)
 

@@ -13,7 +13,7 @@ from bookkeeper.protocol.digest import digest_for
 from tests.support.waiting import wait_until
 
 from . import cluster, disks
-from .archives import archives, case, engine_of, is_older
+from .archives import archives, case, engine_of, is_older, upgrade
 from .cluster import ENTRIES
 from .disks import NEWER, OPEN, REPLICATED, SINGLE, have_copies
 from .operated import command
@@ -54,6 +54,7 @@ def has_substitute():
 def test_every_entry_is_read_and_the_bookie_is_writable(archive, state, unpacked, monkeypatch):
     engine = engine_of(archive)
     monkeypatch.chdir(state)
+    upgrade()
     assert any(Path("b1").glob(EVIDENCE[state]))
     assert has_substitute() == (state in SUBSTITUTED)
     single = [*SINGLE] if state == "damaged" else [*SINGLE, *NEWER]

@@ -21,7 +21,7 @@ from .node import GONE, MACHINE, append
 from .operated import command
 from .test_stored_clusters import payloads
 
-pytestmark = [pytest.mark.parametrize("archive", [*map(case, archives("node"))]), pytest.mark.usefixtures("unpacked")]
+pytestmark = [pytest.mark.parametrize("archive", [*map(case, archives("node"))]), pytest.mark.usefixtures("upgraded")]
 
 
 async def test_records_of_machines_and_backups_are_read():

@@ -12,6 +12,7 @@ from bookkeeper.client.placement.mapping import read_assignments
 from bookkeeper.errors import NoSuchLedgerError
 from bookkeeper.metadata import open_driver
 from bookkeeper.metadata.cluster_state.rebalance_status import read_status
+from bookkeeper.metadata.cluster_state.restores import RestoreRecords
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.topics.catalog import Topics
 from bookkeeper.topics.groups import read_groups
@@ -38,7 +39,7 @@ def archive(request):
 
 
 @pytest.fixture
-def engine(archive, unpacked):
+def engine(archive, upgraded):
     """The storage engine of the cluster in the working directory."""
     return engine_of(archive)
 
@@ -81,6 +82,42 @@ async def test_backup_restores_the_topics(engine):
     operated.command("metadata", "restore", "backup", "--uri", cluster.URI)
     async with bookkeeper.open_namespace(cluster.NAMESPACE) as namespace:
         await check_topic_list(namespace)
+
+
+@pytest.mark.long
+def test_a_backup_from_before_the_upgrade_rolls_forward_and_needs_no_second_upgrade(engine):
+    async def delete_topic():
+        async with bookkeeper.open_namespace(cluster.NAMESPACE) as namespace:
+            await Topics(namespace).delete("both")
+            async with namespace.open_writer("later", create=True) as writer:
+                await writer.append(b"after the backup")
+
+    async def roll_forward():
+        async def only_the_removed_bookie_is_missing():
+            return list((await records.status()).unreported) == ["drained"]
+
+        async with bookkeeper.connect_admin(cluster.URI) as admin:
+            records = RestoreRecords(
+                admin.client.context.driver.unwrapped, (await admin.cluster.identity()).instance_id
+            )
+            await until(only_the_removed_bookie_is_missing, "the bookies have reported", pause=0.1)
+            await admin.roll_forward(force=True)
+
+    async def check_restored():
+        async with operated.serving() as (namespace, kafka, _):
+            assert await operated.fetch_all(kafka, "default", 0) == dict(enumerate(BATCH * 2))
+            assert await Topics(namespace).get("both") is None
+            async with namespace.open_reader("later", tail=False) as reader:
+                assert [record.payload async for record in reader] == [b"after the backup"]
+
+    with bookkeeper.sync.connect(cluster.URI) as client, cluster.running(client, engine):
+        asyncio.run(delete_topic())
+    for path in Path().glob("meta.db*"):
+        path.rename(f"lost-{path}")
+    operated.command("metadata", "restore", "backup", "--uri", cluster.URI)
+    with bookkeeper.sync.connect(cluster.URI) as client, cluster.running(client, engine):
+        asyncio.run(roll_forward())
+        asyncio.run(check_restored())
 
 
 def wait_for_garbage_collection(client):

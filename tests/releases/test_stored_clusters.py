@@ -12,21 +12,30 @@ import bookkeeper.sync
 from tests.long.process import ROOT, run
 
 from . import cluster
-from .archives import archives, case, engine_of, is_older
+from .archives import archives, case, engine_of, is_older, upgrade
 from .cluster import ENTRIES, RECORDS
 
 WITHOUT_STREAMS = {"a71b183"}
+FIRST_WITH_STREAMS = "920782e"
 WITH_INGEST = {archive.parent for archive in archives("operated")}
 
 pytestmark = pytest.mark.usefixtures("unpacked")
 
 
 @pytest.mark.parametrize(
-    "archive", [*map(case, archives("cluster")), *(case(each, long=is_older(each)) for each in archives("engines"))]
+    ("archive", "formats"),
+    [
+        *(case(each, "upgraded") for each in archives("cluster")),
+        *(case(each, "upgraded", long=is_older(each)) for each in archives("engines")),
+        *(case(each, "postponed", long=each.parent.name != FIRST_WITH_STREAMS) for each in archives("cluster")),
+    ],
 )
-def test_stored_cluster_opens(archive):
+def test_stored_cluster_opens(archive, formats):
+    """Bookies, ledgers and streams work before and after `metadata upgrade`."""
     release, engine = archive.parent.name, engine_of(archive)
     with bookkeeper.sync.connect(cluster.URI) as client, cluster.running(client, engine):
+        if formats == "upgraded":
+            upgrade()
         check_ledgers(client)
         if release not in WITHOUT_STREAMS:
             with cluster.open_namespace() as namespace:
