@@ -1,10 +1,9 @@
-"""Striped ledgers during an upgrade: only current bookies know striped batch reads (spec wire-protocol §2.6)."""
+"""Striped ledgers during an upgrade: Java's bookies do not know striped batch reads (spec wire-protocol §2.6)."""
 
 import asyncio
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -17,9 +16,7 @@ from tests.interop.conftest import PATIENCE
 from tests.interop.support.clients import expected
 from tests.interop.support.cluster import JAVA, OURS
 from tests.interop.support.report import verifies
-
-RELEASE = "f29ce39a"
-"""The last release without striped batch reads."""
+from tests.releases.record import PREVIOUS, extract
 
 COUNT = 600
 CONTENT = expected(range(100, 100 + COUNT))
@@ -41,10 +38,8 @@ asyncio.run(main(*sys.argv[1:]))
 
 @pytest.fixture
 def released(tmp_path):
-    """The environment variables with which a process runs `RELEASE`."""
-    source = subprocess.check_output(["git", "archive", RELEASE, "src"], cwd=Path(__file__).parents[2])
-    subprocess.run(["tar", "x", "-C", tmp_path], input=source, check=True)
-    return {"PYTHONPATH": str(tmp_path / "src"), "BOOKKEEPER_COMPILED": "0"}
+    """The environment variables with which a process runs release 0.7.0."""
+    return {"PYTHONPATH": extract(PREVIOUS, tmp_path), "BOOKKEEPER_COMPILED": "0"}
 
 
 async def check_responses(cluster, ledger, current):
@@ -60,7 +55,7 @@ async def check_responses(cluster, ledger, current):
                 assert [int.from_bytes(entry[8:16]) for entry in split_entries(bytes(response.body), 9)] == ids
 
 
-@verifies("Bookies", "Java's, current and 0.2.0 clients read striped ledgers from a mix of their bookies")
+@verifies("Bookies", "Java's, current and 0.7.0 clients read striped ledgers from a mix of their bookies")
 async def test_mixed_versions(new_cluster, connect, released):
     cluster = new_cluster(JAVA, OURS, OURS, OURS)
     _, old, *current = cluster.bookies
@@ -83,7 +78,7 @@ async def test_mixed_versions(new_cluster, connect, released):
         output = await asyncio.to_thread(subprocess.check_output, argv, env=os.environ | released, text=True)
         assert output.split() == [CONTENT.sha256] * len(ledgers)
 
-    await check_responses(cluster, ledgers[0], {bookie.id for bookie in current})
+    await check_responses(cluster, ledgers[0], {bookie.id for bookie in (old, *current)})
     await read_with_each_client()
     for bookie in (old, *current):
         await asyncio.to_thread(bookie.stop)

@@ -11,9 +11,9 @@ import pytest
 from tests.interop.support.clients import expected
 from tests.interop.support.cluster import JAVA, OURS
 from tests.interop.support.report import verifies
-from tests.releases.record import extract
+from tests.releases.record import PREVIOUS, extract
 
-RELEASE, OLD = "d37b58f7", "0.5.0"
+OLD = "0.7.0"
 ENTRIES, SIZE = 12, 100
 
 CLIENT = """
@@ -99,9 +99,9 @@ async def check_tailing(writer, programs, java):
         for kinds in [(OURS, OURS, JAVA), (OURS, OURS, OLD), (OURS, OLD, JAVA), (OURS,) * 3, (OLD,) * 3, (JAVA,) * 3]
     ],
 )
-@verifies("Bookies", "Java's, current and 0.5.0 clients tail each other's ledgers on a mix of their bookies")
+@verifies("Bookies", "Java's, current and 0.7.0 clients tail each other's ledgers on a mix of their bookies")
 async def test_all_clients_tail_each_other(kinds, new_cluster, connect, tmp_path):
-    old = {"PYTHONPATH": extract(RELEASE, tmp_path), "BOOKKEEPER_COMPILED": "0"}
+    old = {"PYTHONPATH": extract(PREVIOUS, tmp_path), "BOOKKEEPER_COMPILED": "0"}
     cluster = new_cluster(*(JAVA if kind == JAVA else OURS for kind in kinds))
     for kind, bookie in zip(kinds, cluster.bookies, strict=True):
         bookie.environment = old if kind == OLD else {}

@@ -19,21 +19,34 @@ from bookkeeper.topics.catalog import Topics
 from bookkeeper.topics.members import read_brokers
 from tests.broker.kills import COMMAND
 from tests.chaos.process import Process, until
-from tests.releases.record import extract
+from tests.releases.record import PREVIOUS, extract
 from tests.support.zookeeper import ServerThread
 
-from .kafka_load import COMPACTED, JSON, PASSWORD, READER, WRITER, Group, Producer, lasting, read_all, send, survivors
+from .kafka_load import COMPACTED, PASSWORD, READER, WRITER, Group, Producer, lasting, read_all, send, survivors
 from .process import run
-from .test_upgrade import RELEASES, configure
 
 pytestmark = [pytest.mark.long, pytest.mark.zookeeper, pytest.mark.spark, pytest.mark.timeout(2400)]
 
 BOOKIES, BROKERS = ("b1", "b2", "b3"), ("broker1", "broker2")
 COMPACT = "cleanup.policy=compact", "max.compaction.lag.ms=1000", "min.cleanable.dirty.ratio=0"
-COMPRESSION = {"events": "zstd", "table": "none", COMPACTED: "lz4", JSON: "gzip"}
-"""The codec of each topic's producer."""
-TOPICS = {"0.2.0": ("events", "table"), "0.3.0": ("events", COMPACTED)}
-"""The topics under load. The second has `cleanup.policy=compact`, but keeps every record if 0.2.0 created it."""
+COMPRESSION = {"events": "zstd", COMPACTED: "lz4"}
+"""The topics under load, with the codec of each one's producer."""
+
+
+def configure(directory, uri):
+    settings = {
+        "metadataServiceUri": uri,
+        "bookieId": directory.name,
+        "bookiePort": free_port(),
+        "advertisedAddress": "127.0.0.1",
+        "listeningInterface": "lo",
+        "allowLoopback": "true",
+        "journalDirectories": directory / "journal",
+        "ledgerDirectories": directory / "ledgers",
+    }
+    conf = directory.with_suffix(".conf")
+    conf.write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
+    return conf
 
 
 def partitions_of(topic):
@@ -43,18 +56,18 @@ def partitions_of(topic):
 class Cluster:
     """The processes, each of which can run the "old" or the "new" release."""
 
-    def __init__(self, stack, directory, zookeeper, version):
-        self.topics, self.has_acls = TOPICS[version], version != "0.2.0"
+    def __init__(self, stack, directory, zookeeper):
+        self.topics = tuple(COMPRESSION)
         uri, namespace = f"zk+hierarchical://{zookeeper}/ledgers", f"distributedlog://{zookeeper}/streams"
         self.stack, self.directory, self.uri, self.running = stack, directory, uri, {}
         new = {"BOOKKEEPER_URI": uri, "BK_zkTimeout": "30000"}  # sessions must outlast the stalls of a busy machine
-        self.environments = {"new": new, "old": new | {"PYTHONPATH": extract(RELEASES[version], directory)}}
+        self.environments = {"new": new, "old": new | {"PYTHONPATH": extract(PREVIOUS, directory)}}
         ports = {name: free_port() for name in BROKERS}
         self.servers = ",".join(f"127.0.0.1:{port}" for port in ports.values())
         broker = "broker", "-X", "log.retention.check.interval.ms=2000", "-X", "group.initial.rebalance.delay.ms=0"
         (directory / "users").write_text(f"{WRITER}={PASSWORD}\n{READER}={PASSWORD}\n")
         broker += "-X", f"sasl.users.file={directory / 'users'}"
-        broker += ("-X", "authorizer.class.name=StandardAuthorizer") * self.has_acls
+        broker += "-X", "authorizer.class.name=StandardAuthorizer"
         listeners = {name: f"listeners=SASL_PLAINTEXT://127.0.0.1:{port}" for name, port in ports.items()}
         ingest = "spark", "ingest", directory / "input", "lines", "--checkpoint", directory / "checkpoint", "--follow"
         self.programs = {  # the text that shows readiness, and the arguments
@@ -71,10 +84,7 @@ class Cluster:
         await self.command(release, "topic", "create", name, "--partitions=2", *(f"--config={c}" for c in configs))
 
     async def allow(self, release, user, operation, *resources):
-        if self.has_acls:
-            await self.command(
-                release, "acl", "add", "--principal", f"User:{user}", "--operation", operation, *resources
-            )
+        await self.command(release, "acl", "add", "--principal", f"User:{user}", "--operation", operation, *resources)
 
     async def start(self, name, release):
         ready, *arguments = self.programs[name]
@@ -183,11 +193,10 @@ class Load:
         """Every broker leads, enforces the ACLs and compacts, and all clients advance."""
         await self.balanced(*self.cluster.topics)
         await self.progress()
-        for partition in partitions_of("events") * self.cluster.has_acls:
+        for partition in partitions_of("events"):
             refusal = await asyncio.to_thread(send, self.cluster.servers, READER, partition, None, b"forbidden")
             assert refusal == "TOPIC_AUTHORIZATION_FAILED"
-        if COMPACTED in self.cluster.topics:
-            await self.compacted()
+        await self.compacted()
 
     async def replace(self, name, while_down=None):
         await self.cluster.stop(name)
@@ -248,24 +257,6 @@ async def compact_a_new_topic(cluster, load):
         await load.until(has_shrunk, "the new topic to shrink")
 
 
-async def enable_merging_and_name_the_file_kind(cluster, load):
-    """The new brokers merge the segments that the old ones have compacted, and the ingest keeps its checkpoint."""
-
-    async def has_merged():
-        streams = [await load.namespace.info(f"{topic}/{index}") for topic, index in partitions_of(COMPACTED)]
-        return all(stream.segments[0].merged for stream in streams)
-
-    await cluster.command("new", "stream", "enable-merging", "--force")
-    await cluster.command("new", "metadata", "upgrade", "--force")
-    cluster.programs["ingest"] += "-o", "fileKind=deliveries"
-    await load.replace("ingest")
-    await load.until(has_merged, "the compacted topic to merge")
-    await load.check_service()
-
-
-AFTERWARDS = {"0.2.0": compact_a_new_topic, "0.3.0": enable_merging_and_name_the_file_kind}
-
-
 async def start_old_release(cluster):
     await cluster.command("old", "shell", "initnewcluster")
     await asyncio.gather(*(cluster.start(name, "old") for name in (*BOOKIES, "autorecovery")))
@@ -278,12 +269,11 @@ async def start_old_release(cluster):
     await cluster.create_topic("old", cluster.topics[1], *COMPACT)
 
 
-@pytest.mark.parametrize("version", TOPICS)
-async def test_upgrade_under_load_keeps_records_and_commits(version, tmp_path):
+async def test_upgrade_under_load_keeps_records_and_commits(tmp_path):
     async with AsyncExitStack() as stack:
         zookeeper = stack.enter_context(closing(ServerThread(tmp_path / "zookeeper")))
-        cluster = Cluster(stack, tmp_path, zookeeper.server.address, version)
-        assert (await cluster.command("old", "version")).startswith(f"bookkeeper {version}")
+        cluster = Cluster(stack, tmp_path, zookeeper.server.address)
+        assert (await cluster.command("old", "version")).startswith("bookkeeper 0.7.0")
         await start_old_release(cluster)
         config = bookkeeper.ClientConfiguration(zkTimeout=30_000)
         client = await stack.enter_async_context(bookkeeper.connect(cluster.uri, config=config))
@@ -292,13 +282,12 @@ async def test_upgrade_under_load_keeps_records_and_commits(version, tmp_path):
             load = Load(threads, cluster, namespace)
             await load.check_service()
             await upgrade(cluster, load)
-            await AFTERWARDS[version](cluster, load)
+            await compact_a_new_topic(cluster, load)
             await load.progress()
             await load.finish()
         await cluster.stop("ingest")
 
-        if COMPACTED in cluster.topics:
-            await load.compacted()
+        await load.compacted()
         expected = {(topic, index): survivors(topic, count) for (topic, index), count in load.sent().items()}
         assert await asyncio.to_thread(read_all, cluster.servers, list(expected)) == expected
         for name in BROKERS:

@@ -1,7 +1,4 @@
-"""Three secure nodes of a release go to this one, back and forward again under load, and then switch formats.
-
-The steps are those of docs/upgrade/upgrading.md and returning.md, and of their counterparts for 0.5.0.
-"""
+"""Three secure nodes of release 0.7.0 go to this release, back and forward again, one at a time under load."""
 
 import asyncio
 import json
@@ -15,7 +12,7 @@ import pytest
 from confluent_kafka import Producer, TopicPartition
 
 from tests.chaos.process import PATIENCE, Process, until
-from tests.releases.record import extract
+from tests.releases.record import PREVIOUS, extract
 from tests.support import kafka_workloads as kafka
 from tests.support.joined import COMMAND, joined_cluster
 from tests.support.kafka_workloads import COPIES, EVENTS, KEYS, PARTITIONS
@@ -23,7 +20,6 @@ from tests.support.tables import has_rows, job_command, rows
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3000)]
 
-RELEASES = {"0.5.0": "d37b58f7", "0.6.0": "163ea8e2", "0.7.0": "ae37a9b8"}
 SPANNING = "t-spanning"
 TABLES = {"all": {"format": "delta"}, "latest": {"format": "iceberg", "mode": "latest", "updates": "merge-on-read"}}
 
@@ -31,9 +27,9 @@ TABLES = {"all": {"format": "delta"}, "latest": {"format": "iceberg", "mode": "l
 class Site:
     """The cluster and its applications. A release is `old` or `new`."""
 
-    def __init__(self, cluster, stack, version):
-        self.cluster, self._root, self._stack, self._version = cluster, cluster.root, stack, version
-        self._variables = {"new": {}, "old": {"PYTHONPATH": extract(RELEASES[version], self._root)}}
+    def __init__(self, cluster, stack):
+        self.cluster, self._root, self._stack = cluster, cluster.root, stack
+        self._variables = {"new": {}, "old": {"PYTHONPATH": extract(PREVIOUS, self._root)}}
         self._threads, self._running = stack.enter_context(ThreadPoolExecutor(5)), {}
         self._jobs = {name: Process(self._root / f"{name}.log") for name in TABLES}
         self._rounds, self._resting_at, self.failures = 0, [0] * PARTITIONS, []
@@ -56,15 +52,13 @@ class Site:
         await cluster.await_voters(*cluster.machines)
         await self.run("old", "profile", "create", "app", "--join", first.join)
         await self.run("old", "profile", "create", "shop", "--kafka", *kafka.GRANTS, "--join", first.join)
-        await self.run("old", "metadata", "upgrade", "--force")
         for topic in EVENTS, COPIES, SPANNING, "t-round-0":
             await self.run("old", "topic", "create", topic, "--partitions", PARTITIONS)
         self.settings = json.loads((self._root / "shop.librdkafka.json").read_text()) | {"log_level": 0}
         self._events = self.start(kafka.Events(self.settings))
         self.start(kafka.Follower(self.settings, "classic"))
         self.start(kafka.Copier(self.settings, self._observe))
-        if self._version != "0.5.0":
-            self.start(kafka.Follower(self.settings, "consumer"))
+        self.start(kafka.Follower(self.settings, "consumer"))
         await self.restart_jobs("old")
 
     def _observe(self, name, _seconds):
@@ -178,18 +172,13 @@ class Site:
             assert self._rows(name) == [(index, each) for index in range(PARTITIONS) for each in kept]
 
 
-@pytest.mark.parametrize("version", RELEASES)
-async def test_no_record_is_lost_or_repeated_and_no_group_is_rewound(tmp_path, version):
+async def test_no_record_is_lost_or_repeated_and_no_group_is_rewound(tmp_path):
     changes = {"forward": "new", "back": "old", "again": "new"}
     async with joined_cluster(tmp_path, 3, "--broker", start=False) as cluster, AsyncExitStack() as stack:
-        await (site := Site(cluster, stack, version)).create()
+        await (site := Site(cluster, stack)).create()
         await site.operate("old")
         for name, release in changes.items():
             await site.change_to(release, name)
-        await site.run("new", "metadata", "upgrade", "--force")
-        if version == "0.5.0":
-            site.start(kafka.Follower(site.settings, "consumer"))
-        await site.operate("new")
         site.begin(large := "x" * 5000).commit_transaction(PATIENCE)  # a batch of this size is stored as it came
         await site.progress()
         await site.verify()

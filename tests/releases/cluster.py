@@ -1,4 +1,4 @@
-"""Writes a small cluster into the working directory, using the importable `bookkeeper`. Runs against every release.
+"""Writes a small cluster into the working directory, using the importable `bookkeeper`.
 
 Cookies, namespace bindings and archive indexes contain paths. All of them are relative to the working directory here,
 so the result opens anywhere without being edited.

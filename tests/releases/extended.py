@@ -1,4 +1,4 @@
-"""Writes a cluster with the stored formats that 0.3.0 added, like `operated.py`. Runs against 0.3.0 and later.
+"""Writes a cluster with the stored formats that 0.3.0 added, like `operated.py`.
 
 It has compacted segments, ACLs, a declared replication factor, compressed and large Kafka records, an accepted loss
 and a bookie's record of a dropped copy. The other recordings hold the ingest checkpoint and `lastSynced`.

@@ -1,4 +1,4 @@
-"""Writes a node with the stored formats that 0.5.0 added, like `node.py`. Runs against 0.5.0 and later.
+"""Writes a node with the stored formats that 0.5.0 added, like `node.py`.
 
 It has a join file, etcd's data, profiles, lists in parts, Kafka's transactions and a copy of a producer's state. Its
 backup is older than all records, so a restore needs their labels, a receipt, and the pages in a coordinator's snapshot.

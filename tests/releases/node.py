@@ -1,4 +1,4 @@
-"""Writes a lone node with the stored formats that 0.4.0 added, like `operated.py`. Runs against 0.4.0 and later.
+"""Writes a lone node with the stored formats that 0.4.0 added, like `operated.py`.
 
 It has rotating backups, records of machines, merged segments, users, ACLs with a range, a stream that has gained
 partitions, tables, a topic's export and a checkpoint for each kind of ingested file. `extended.py` and `disks.py`

@@ -1,4 +1,4 @@
-"""Writes a cluster that a broker and an operator have worked on, like `cluster.py`. Runs against f29ce39a and later.
+"""Writes a cluster that a broker and an operator have worked on, like `cluster.py`.
 
 Nothing in it expires within a century, so the tests do not depend on the age of the recording.
 """

@@ -17,6 +17,8 @@ from .cluster import ENGINES
 HERE = Path(__file__).resolve().parent
 DATA = HERE.parent / "data" / "releases"
 RELEASES = sorted(DATA.glob("*"))
+PREVIOUS = "ae37a9b8"
+"""The commit of release 0.7.0, the only one whose processes run beside the current code."""
 ARCHIVES = {
     "cluster": ["cluster"],
     "node": ["node"],

@@ -1,4 +1,4 @@
-"""Lists the public surface of the importable `bookkeeper`, one fact per line. Runs against every release.
+"""Lists the public surface of the importable `bookkeeper`, one fact per line.
 
 A compatible change only adds facts, apart from those that end in "required": it only removes those.
 """

@@ -1,4 +1,4 @@
-"""Release 0.5.0 works beside the receipts of decisions, and either release restores its backups (spec streams §5.8)."""
+"""Release 0.7.0 works beside the receipts of decisions, and either release restores its backups (spec streams §5.8)."""
 
 import json
 import os
@@ -9,11 +9,10 @@ from pathlib import Path
 import pytest
 
 import bookkeeper.sync
-from bookkeeper import RetentionMode, RetentionPolicy, StreamPolicy
 from bookkeeper.testing import EmbeddedCluster
 from tests.support.waiting import wait_until
 
-from .record import extract
+from .record import PREVIOUS, extract
 
 pytestmark = pytest.mark.slow
 
@@ -31,8 +30,6 @@ async def main(uri, backup, step):
             return None
         while (plan := await admin.plan_resume_gc()) and not plan.report:
             await asyncio.sleep(0.2)
-        if step == "roll":
-            return None
         if plan:
             await admin.resume_gc(plan)
     found = {}
@@ -48,49 +45,13 @@ print(json.dumps(asyncio.run(main(*sys.argv[1:]))))
 """
 
 
-@pytest.mark.parametrize(("restores", "rolls"), [("new", "new"), ("old", "new"), ("new", "old")])
-def test_both_releases_read_and_restore_a_cluster_with_receipts(tmp_path, restores, rolls):
-    def run(release, step):
-        words = [sys.executable, "-c", CLIENT, cluster.uri, tmp_path / "backup", step]
-        return json.loads(subprocess.check_output(words, env=environments[release], timeout=300))
-
-    old = os.environ | {"PYTHONPATH": extract("d37b58f7", tmp_path), "BOOKKEEPER_COMPILED": "0"}
-    environments, decided = {"old": old, "new": None}, [{"cut": "bc"}, [], True]
-    with EmbeddedCluster(3) as cluster:
-        with bookkeeper.sync.open_namespace(f"distributedlog-{cluster.uri}?namespace=/streams", create=True) as ns:
-            ns.topics.create("t")
-            ns.users.set_password("left", b"secret")
-            for name in ("t/0", "gone", "cut"):
-                with ns.open_writer(name, create=True) as writer:
-                    _, second = writer.append(b"a"), writer.append(b"b")
-            run("old", "backup")
-            with ns.open_writer("cut") as writer:
-                writer.append(b"c")
-            ns.truncate("cut", second)
-            ns.set_policy(StreamPolicy(RetentionPolicy(RetentionMode.AUTO, 86400.0)), "cut")
-            ns.topics.delete("t")
-            ns.delete("gone")
-            ns.users.delete("left")
-        assert run("old", "read") == decided
-        for bookie in cluster.bookies:
-            cluster.stop_bookie(bookie)
-        for each in Path(cluster.uri.removeprefix("sqlite://")).parent.glob("meta.db*"):
-            each.unlink()
-        run(restores, "restore")
-        for bookie in cluster.bookies:
-            cluster.start_bookie(bookie)
-        run(rolls, "roll")
-        undone = [{"cut": "abc", "gone": "ab", "t/0": "ab"}, ["left"], False]
-        assert run("old", "read") == (decided if rolls == "new" else undone)
-
-
 @pytest.mark.parametrize(("restores", "rolls"), [("old", "new"), ("new", "old")])
 def test_release_0_7_0_restores_beside_the_receipts_of_subscribers_and_the_copy_of_the_users(tmp_path, restores, rolls):
     def run(release, step):
         words = [sys.executable, "-c", CLIENT, cluster.uri, tmp_path / "backup", step]
         return json.loads(subprocess.check_output(words, env=environments[release], timeout=300))
 
-    old = os.environ | {"PYTHONPATH": extract("ae37a9b8", tmp_path), "BOOKKEEPER_COMPILED": "0"}
+    old = os.environ | {"PYTHONPATH": extract(PREVIOUS, tmp_path), "BOOKKEEPER_COMPILED": "0"}
     environments = {"old": old, "new": None}
     keeper = [sys.executable, "-m", "bookkeeper", "metadata", "backup", tmp_path, "--every", "1d"]
     with EmbeddedCluster(3) as cluster:

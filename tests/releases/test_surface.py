@@ -1,7 +1,9 @@
-"""Everything that a release offered is still there, and every name added since was added on purpose."""
+"""Everything that the last release offered is still there, and every change since was made on purpose."""
 
 import ast
 import inspect
+import pkgutil
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 import pytest
@@ -10,14 +12,19 @@ import bookkeeper
 import bookkeeper.administration
 import bookkeeper.streams
 
-from .record import RELEASES
+from .archives import NEWEST
 from .surface import PARTS, parameters
 
 ADDITIONS = Path(__file__).with_name("additions.txt")
+REMOVALS = Path(__file__).with_name("removals.txt")
 
 
-def released_facts(release, part):
-    lines = (release / "surface.txt").read_text().splitlines()
+def entries(path):
+    return [line for line in path.read_text().splitlines() if line and not line.startswith("#")]
+
+
+def released_facts(part):
+    lines = (NEWEST / "surface.txt").read_text().splitlines()
     return {line.partition(" ")[2] for line in lines if line.startswith(f"{part} ")}
 
 
@@ -32,16 +39,25 @@ def test_released_surface_is_kept(part):
     if part == "api":
         pytest.importorskip("pyspark")
     current = set(PARTS[part]())
-    found = []
-    for release in RELEASES:
-        found += [f"{release.name}: {fact}" for fact in breaks(released_facts(release, part), current)]
+    found = breaks(released_facts(part), current)
+    patterns = [line.partition(" ")[2] for line in entries(REMOVALS) if line.startswith(f"{part} ")]
+    unexplained = [fact for fact in found if not any(fnmatchcase(fact, pattern) for pattern in patterns)]
     assert current
-    assert not found, "keep these working, as deprecated aliases if need be:\n" + "\n".join(found)
+    assert not unexplained, f"keep these working, or explain them in the changelog and {REMOVALS.name}"
+    assert not [pattern for pattern in patterns if not any(fnmatchcase(fact, pattern) for fact in found)]
+
+
+def test_every_dotted_name_in_the_last_releases_manual_resolves():
+    pytest.importorskip("pyspark")
+    names = entries(NEWEST / "manual-names.txt")
+    assert "bookkeeper.streams.topics.acls.Acl" in names
+    for name in names:
+        pkgutil.resolve_name(name)
 
 
 def new_names():
-    """Return the public names that no release has. The blocking API is left out: it must equal the asyncio one."""
-    released = {fact for release in RELEASES for fact in released_facts(release, "api")}
+    """Return the public names that the last release lacks. The blocking API is left out: it must equal the asyncio one."""
+    released = released_facts("api")
     names = {fact.split()[0] for fact in PARTS["api"]()} - {fact.split()[0] for fact in released}
     aliases = ["bookkeeper.sync."]
     for module in (bookkeeper.administration, bookkeeper.streams):
@@ -51,7 +67,7 @@ def new_names():
 
 def test_every_new_public_name_is_listed():
     pytest.importorskip("pyspark")
-    rows = [line.split(":") for line in ADDITIONS.read_text().splitlines() if line and not line.startswith("#")]
+    rows = [line.split(":") for line in entries(ADDITIONS)]
     listed = {f"{owner}.{name}" for owner, names in rows for name in names.split()}
     new = new_names()
     assert not new - listed, f"a public name is kept forever: make these private, or list them in {ADDITIONS.name}"
@@ -62,16 +78,6 @@ def test_type_checkers_see_the_names_that_are_loaded():
     imports = (node for node in ast.walk(ast.parse(inspect.getsource(bookkeeper))) if isinstance(node, ast.ImportFrom))
     exported = {each.name: node.module for node in imports for each in node.names if each.asname == each.name}
     assert exported == bookkeeper._HOMES
-
-
-@pytest.mark.parametrize(
-    ("kind", "name"), [("LedgerWriter", "give_up"), ("LedgerReader", "adopt_metadata"), ("Namespace", "offloads")]
-)
-def test_released_internals_are_hidden_but_work_with_a_warning(kind, name):
-    handle = object.__new__(type("Subclass", (getattr(bookkeeper, kind),), {f"_{name}": lambda _, value: value}))
-    assert name not in {*dir(handle), *dir(getattr(bookkeeper, kind))}
-    with pytest.deprecated_call(match=name):
-        assert getattr(handle, name)(7) == 7
 
 
 @pytest.mark.parametrize(

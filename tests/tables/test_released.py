@@ -45,7 +45,7 @@ def run_0_5(tmp_path_factory):
 
     def run(pipeline, **options):
         command = pipeline.command(**options)
-        command[2] = f"from bookkeeper.tables import tasks; tasks.ROW_GROUP_ROWS = 2; {command[2]}"
+        command[2] = f"from bookkeeper.spark.jobs.tables import tasks; tasks.ROW_GROUP_ROWS = 2; {command[2]}"
         done = subprocess.run(command, env=env, stderr=subprocess.PIPE, text=True, check=False)
         return done.returncode and done.stderr
 
@@ -107,7 +107,7 @@ def test_a_table_continues_and_the_old_job_stops(pipeline, namespace, released, 
             updates = "merge-on-read" if new and mode == "latest" else None
             pipeline.run(retry_timeout=600, updates=updates, **options, **new)
             assert re.search(
-                "unknown format version 2|does not support|no partitions|lacks _bookkeeper",
+                "unknown format version 3|does not support|no partitions|lacks _bookkeeper",
                 old.communicate(timeout=600)[1],
             )
         finally:
@@ -139,7 +139,7 @@ def test_a_debezium_table_keeps_its_types_and_says_what_needs_a_new_one(pipeline
     assert "only a new table corrects that" in caplog.text
 
 
-def test_wrong_bounds_are_corrected_after_an_upgrade_a_return_and_a_rollback(iceberg, run_0_5, caplog):
+def test_wrong_bounds_are_corrected_after_an_upgrade_and_a_rollback(iceberg, run_0_5, caplog):
     def payments():
         return len(StaticTable.from_metadata(str(iceberg.table)).scan("message = 'Payment'").to_arrow())
 
@@ -153,24 +153,21 @@ def test_wrong_bounds_are_corrected_after_an_upgrade_a_return_and_a_rollback(ice
     values = [{"message": message, "ratio": ratio, "größe": "S"} for message, ratio in values]
     iceberg.send(("first", values[-1]))
     assert not run_0_5(iceberg, **options)
-    assert "none was wrong" in upgrade()
-    for count in 1, 2:
-        iceberg.send(*((f"{count}-{n}", each) for n, each in enumerate(values)), (f"{count}-4", None))
-        assert not run_0_5(iceberg, **options)
-        before = version(iceberg)
-        assert payments() == count - 1
-        assert f"wrong bounds of message, ratio in 1 of {count + 1} files" in upgrade()
-        assert (payments(), len(iceberg.rows())) == (count, 1 + 4 * count)
-        assert "bounds of" not in upgrade()
+    iceberg.send(*((f"1-{n}", each) for n, each in enumerate(values)), ("1-4", None))
+    assert not run_0_5(iceberg, **options)
+    before = version(iceberg)
+    assert payments() == 0
+    assert "wrong bounds of message, ratio in 1 of 2 files" in upgrade()
+    assert (payments(), len(iceberg.rows())) == (1, 5)
+    assert "bounds of" not in upgrade()
     roll_back(iceberg, before)
-    assert ("wrong bounds" in upgrade(), payments()) == (True, 2)
+    assert ("wrong bounds" in upgrade(), payments()) == (True, 1)
 
 
 @pytest.mark.parametrize(
     "options", [{}, {"mode": "latest"}, {"mode": "latest", "updates": "merge-on-read"}], ids=["append", "copy", "merge"]
 )
-@pytest.mark.parametrize("creator", ["0.5.0", "current"])
-def test_a_table_moves_between_this_release_and_0_5(pipeline, run_0_5, options, creator):
+def test_a_table_of_0_5_continues_also_after_a_rollback(pipeline, run_0_5, options):
     sent, versions = [], []
     for n in range(4):
         keys = [b"%d" % key for key in (0, n + 1, *range(10 * n + 10, 10 * n + 19))]
@@ -178,37 +175,17 @@ def test_a_table_moves_between_this_release_and_0_5(pipeline, run_0_5, options, 
         sent += ((key, n) for key in keys)
         if n == 3:  # to a commit of the other release
             roll_back(pipeline, versions[0])
-        if n % 2 == (creator == "current"):
+        if n == 0:
             assert not run_0_5(pipeline, **options)
         else:
             pipeline.run(**options)
         versions.append(version(pipeline))
         assert sorted(pipeline.rows("_key, n")) == sorted(dict(sent).items() if options else sent)
-        assert (history(pipeline) == 900) == (creator == "0.5.0" or bool(options))
-
-
-@pytest.mark.parametrize(
-    ("option", "undo"),
-    [
-        ({"omit": "email"}, {"stop_omitting": "email"}),
-        ({"erase_after": 0}, {"erase_after": math.inf}),
-        ({"change_columns": True}, None),
-    ],
-    ids=["omit", "erase", "columns"],
-)
-def test_0_5_refuses_a_table_with_an_option_that_it_would_ignore(pipeline, run_0_5, option, undo):
-    pipeline.run(debezium=True, **option)
-    pipeline.send(("a", event("c", 1, email="secret")))
-    assert "unknown format version 3" in run_0_5(pipeline, debezium=True)
-    assert not pipeline.rows()
-    if undo:
-        pipeline.run(debezium=True, **undo)
-        assert not run_0_5(pipeline, debezium=True)
+        assert history(pipeline) == 900
 
 
 @pytest.mark.parametrize("options", [{}, {"mode": "latest", "updates": "merge-on-read"}], ids=["append", "merge"])
-@pytest.mark.parametrize("creator", ["0.6.0", "current"])
-def test_a_table_moves_between_this_release_and_0_6(pipeline, run_0_6, options, creator):
+def test_a_table_of_0_6_continues_also_after_a_rollback(pipeline, run_0_6, options):
     sent, versions, more = [], [], {"dead_letters": pipeline.letters, "omit": "email", "erase_after": 10**6}
     for n in range(4):
         keys = [b"%d" % key for key in (0, n + 1, *range(10 * n + 10, 10 * n + 19))]
@@ -216,7 +193,7 @@ def test_a_table_moves_between_this_release_and_0_6(pipeline, run_0_6, options, 
         sent += ((key, n) for key in keys)
         if n == 3 and (pipeline.format == "iceberg" or not options):  # deltalake restores no deletion vectors
             roll_back(pipeline, versions[0])
-        if n % 2 == (creator == "current"):
+        if n == 0:
             run_0_6(pipeline, **options, **more)
         else:
             pipeline.run(**options, **more)
