@@ -130,9 +130,6 @@ class Settings(BaseModel):
             raise ConfigurationError(f"{source}: {problems}") from None
         return settings
 
-    def refuse_promises(self, source: str = "configuration") -> None:
-        """Deprecated, and does nothing: all security settings are supported."""
-
     @classmethod
     def from_file(
         cls, path: str | Path, *, text: str | None = None, environ: Mapping[str, str] | None = None, **overrides: Any
@@ -534,9 +531,6 @@ class ServerConfiguration(StoreSettings):
     Needed to run safely without a synced journal."""
     dataIntegrityStampMissingCookies: bool = False
     """With `dataIntegrityChecking`, start and repair when a directory has lost its cookie."""
-    dataIntegrityAcceptLossOfLedgers: Annotated[list[int], BeforeValidator(_split)] = Field(default_factory=list)
-    """Ids of ledgers whose lost entries this bookie stops waiting for. It reports them as absent, so recovery can close
-    the ledger, possibly before acknowledged entries. Not a Java key. Deprecated: use `bookkeeper losses`."""
     dataIntegrityRateByBytes: int = Field(-1, ge=-1)
     """Maximum bytes per second copied to restore lost entries; -1 is unlimited. Not a Java key."""
     packedFencesThreshold: int = Field(10_000, ge=0)

@@ -1,17 +1,14 @@
 """Where servers listen, and what a local cluster takes from its environment."""
 
 import asyncio
-import os
 import socket
 from pathlib import Path
 
 import pytest
 
-import bookkeeper
 from bookkeeper.processes.cluster import LocalCluster
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.runtime.real import RealRuntime
-from tests.support.commands import run_command
 
 
 def listening_on(port):
@@ -50,14 +47,3 @@ async def test_the_wildcard_listener_accepts_ipv4_and_ipv6():
     finally:
         await listener.close()
     assert listening_on(listener.port) == []
-
-
-async def test_deprecated_recovery_flags_of_ledger_read(tmp_path):
-    async with LocalCluster(RealRuntime(), tmp_path, 1) as cluster, bookkeeper.connect(cluster.uri) as client:
-        writer = await client.create_ledger(ensemble_size=1, write_quorum=1, ack_quorum=1)
-        await writer.append(b"entry")
-        for flag, closed in (("--no-recovery", False), ("--recovery", True)):
-            done = await run_command(["ledger", "read", writer.id, flag, "--uri", cluster.uri], os.environ)
-            assert (done.code, b"deprecated" in done.err) == (0, True)
-            assert (await client.get_ledger_metadata(writer.id)).closed == closed
-        assert done.out == b"entry\n"

@@ -136,10 +136,11 @@ async def test_tools_for_wrongly_closed_and_unrecoverable_ledgers(tmp_path):
         await shell(cluster, f"recover {lost.id} -f", 1)
         await shell(cluster, f"recover {lost.id} -sku -d -f")
         assert lost.id in (await driver.discovery.list_all()).value
-        force = f"recover {lost.id} -l {stuck.id} --closeUnrecoverable"
-        assert f"Would close ledger {stuck.id} at entry -1" in await shell(cluster, f"{force} -dr")
+        low_level = bookkeeper.Admin(client).low_level
+        assert await low_level.close_unrecoverable(stuck.id, [lost.id], dry_run=True) == -1
         assert await dependent_ledgers(driver, lost.id) == [stuck.id, hopeless.id]
-        await shell(cluster, f"{force} -f")
+        await low_level.close_unrecoverable(stuck.id, [lost.id])
+        await shell(cluster, f"recover {lost.id} -l {stuck.id} -f")
         assert await dependent_ledgers(driver, lost.id) == [hopeless.id]
         assert await read(client, good.id) == ENTRIES
         for writer in (stuck, good):

@@ -233,19 +233,14 @@ def test_a_lost_index_is_rebuilt_so_that_the_only_copy_survives(path):
     play(scenario, bookies=1, settings=THREE_DISKS)
 
 
-def test_only_the_operator_ends_limbo_when_no_copy_is_left():
+def test_limbo_lasts_when_no_copy_is_left():
     async def scenario(s):
         bk = await s.connect("w")
-        accepted, other = [await s.create(bk, 1, 1, 1) for _ in range(2)]
+        ledgers = [await s.create(bk, 1, 1, 1) for _ in range(2)]
         formatted(s, "b1")
         await restart(s, "b1")
         await asyncio.sleep(10)
-        assert in_limbo(s, "b1") == [accepted.id, other.id]
-        await s.cluster.stop_bookie("b1")
-        s.cluster.overrides["b1"] = {"dataIntegrityAcceptLossOfLedgers": str(accepted.id)}
-        await restart(s, "b1")
-        await s.until(lambda: in_limbo(s, "b1") == [other.id])
-        await s.recover(bk, accepted.id)
+        assert in_limbo(s, "b1") == [each.id for each in ledgers]
         assert await flagged(s, "b1")
 
     play(scenario, bookies=1)

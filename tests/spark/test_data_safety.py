@@ -349,8 +349,7 @@ def test_jobs_use_the_settings_file(tmp_path, monkeypatch):
     assert (options.uri, config.addEntryTimeoutSec, config.readEntryTimeoutSec) == ("memory://file", 8, 9)
 
 
-def test_pushdown_is_a_deprecated_argument(spark, cluster):
-    with pytest.warns(DeprecationWarning, match="pushdown"):
-        bookkeeper.spark.enable(spark, pushdown=True)
+def test_a_filter_does_not_carry_over_to_the_next_query(spark, cluster):
+    bookkeeper.spark.enable(spark)
     frame = bookkeeper.spark.read_ledgers(spark, cluster.uri, cluster.write([b"a", b"b"]))
     assert (frame.where("entry_id = 0").count(), frame.count()) == (1, 2)

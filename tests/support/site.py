@@ -186,8 +186,8 @@ ERRORS = "api/errors.md"
 
 SHOWN = {
     "bookkeeper.sync": [],
-    "bookkeeper.ClientConfiguration": ["from_mapping", "from_file", "changed_settings", "refuse_promises"],
-    "bookkeeper.ServerConfiguration": ["from_mapping", "from_file", "changed_settings", "refuse_promises"],
+    "bookkeeper.ClientConfiguration": ["from_mapping", "from_file", "changed_settings"],
+    "bookkeeper.ServerConfiguration": ["from_mapping", "from_file", "changed_settings"],
 }
 """Members of what has too many, or others' too."""
 

@@ -200,10 +200,6 @@ def read(
         bool,
         typer.Option("--recover", "-r", help="Recover the ledger first: fence its writer and close it."),
     ] = False,
-    recovery: Annotated[
-        bool | None,
-        typer.Option("--recovery/--no-recovery", help="Deprecated: use --recover, or omit it.", show_default=False),
-    ] = None,
     raw: RawOption = False,
     as_json: JsonLinesOption = False,
 ) -> None:
@@ -211,11 +207,6 @@ def read(
 
     An open ledger is read up to its last confirmed entry. Its writer is fenced only with --recover.
     """
-    if recovery is not None:
-        if recover and not recovery:
-            fail("--recover and --no-recovery are mutually exclusive", EXIT_USAGE)
-        print_notice("warning: --recovery and --no-recovery are deprecated: use --recover, or omit it")
-        recover = recovery
     key = password.secret()
     printer = _Printer(raw, as_json)
     if recover:

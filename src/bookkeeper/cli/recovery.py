@@ -13,7 +13,6 @@ from ..metadata.ledger_metadata import LedgerMetadata
 from ..types import BookieId
 from .options import JavaForceOption, JsonOption, bookie_ids, java_option, rate_option
 from .output import (
-    EXIT_USAGE,
     confirm,
     console,
     fail,
@@ -49,14 +48,6 @@ class RecoverOptions:
         ),
     ] = None
     as_json: JsonOption = False
-    close: Annotated[
-        bool,
-        typer.Option(
-            "--closeUnrecoverable",
-            help="With --ledger: if too few bookies are left to recover it, close it at its last surviving entry. "
-            "Entries that only the named bookies held are lost. Deprecated: use `bookkeeper losses`.",
-        ),
-    ] = False
 
 
 def recover(
@@ -71,8 +62,6 @@ def recover(
     """
     sources = bookie_ids(bookies.split(","))
     ledger_id, dry_run, as_json = options.ledger_id, options.dry_run, options.as_json
-    if options.close and (ledger_id is None or options.skip_open or options.query):
-        fail("--closeUnrecoverable needs --ledger, and excludes --skipOpenLedgers and --query", EXIT_USAGE)
     if options.query:
         records = administer(cluster, lambda admin: admin.repair.affected_ledgers(sources))
         _print_query([record for record in records if ledger_id in (None, record.ledger_id)], sources, as_json)
@@ -80,8 +69,6 @@ def recover(
     target = None
     if not dry_run:
         target = announce(cluster, f"the ledgers of {', '.join(sources)}")
-        if options.close:
-            print_notice(f"ledger {ledger_id} will lose the entries that only these bookies held")
         confirm(f"Are you sure to recover {', '.join(sources)}?", options.force)
     outcomes = administer(target or cluster, partial(_recover, sources, options), Access.ADMIN)
     if as_json:
@@ -94,12 +81,6 @@ def recover(
 async def _recover(sources: list[BookieId], options: RecoverOptions, admin: Admin) -> list[LedgerOutcome]:
     """Re-replicate the bookies' ledgers. Print each outcome once it is known, or else show a progress bar."""
     ledger_id, dry_run = options.ledger_id, options.dry_run
-    if options.close and ledger_id is not None:
-        last = await admin.low_level.close_unrecoverable(ledger_id, sources, dry_run=dry_run)
-        if last is not None:
-            print_notice(f"{'Would close' if dry_run else 'Closed'} ledger {ledger_id} at entry {last}")
-            if dry_run:
-                return [LedgerOutcome(ledger_id, fenced=True)]
     run = partial(
         admin.repair.recover,
         sources,

@@ -48,16 +48,11 @@ __all__ = [
 ]  # fmt: skip
 
 
-def enable(spark: SparkSession, *, pushdown: bool | None = None) -> None:
+def enable(spark: SparkSession) -> None:
     """Register the `bookkeeper` data source with a Spark session.
 
     Needed only where Spark does not discover it, such as a Spark Connect server started without this package.
-
-    `pushdown` is deprecated and ignored: Spark reuses one query's pushed filter for the next query on the same
-    DataFrame, which drops rows. Filters still work; use the `where` option to limit what is read from the bookies.
     """
-    if pushdown is not None:
-        warnings.warn("pushdown= is deprecated and ignored; use the `where` option", DeprecationWarning, stacklevel=2)
     require_packages()
     from .source import BookKeeperDataSource
 

@@ -681,12 +681,3 @@ def test_handles_have_informative_reprs(bk: bookkeeper.sync.BookKeeper, cluster:
     assert repr(bk) == f"<BookKeeper of {cluster.uri}: connected>"
     with bk.create_ledger(**SHAPE) as writer:
         assert repr(writer) == f"<LedgerWriter of ledger {writer.id}: open, last add confirmed -1, last add pushed -1>"
-
-
-def test_deprecated_argument_names(bk: bookkeeper.sync.BookKeeper) -> None:
-    with bk.create_ledger(**SHAPE) as writer:
-        writer.append(b"x")
-        with pytest.warns(DeprecationWarning, match="use poll_timeout="):
-            assert writer.read_last_add_confirmed_and_entry(1, timeout=0.01).entry is None
-        with pytest.warns(DeprecationWarning, match="use recover="), bk.open_ledger(writer.id, recovery=True) as reader:
-            assert reader.closed

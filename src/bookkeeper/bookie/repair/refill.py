@@ -54,8 +54,6 @@ MAX_ROUND_SECONDS = 30.0
 """The longest pause, in seconds, between attempts to copy lost entries back from other bookies. The pause starts at
 `ROUND_SECONDS` and doubles."""
 
-ACCEPT_LOSS = "dataIntegrityAcceptLossOfLedgers"
-
 
 async def run_refill(
     runtime: Runtime,
@@ -118,7 +116,6 @@ class Refill:
         self._bookie_id = bookie_id
         self._peers = peers
         self._may_write = may_write
-        self._accepted_losses = frozenset(config.dataIntegrityAcceptLossOfLedgers)
         self._restorer = Restorer(storage)
         self._left: dict[int, None] | None = None  # unfinished ledgers; None before the listing
         self._deleted: set[int] = set()  # since the listing; they stay in limbo
@@ -173,19 +170,16 @@ class Refill:
         return [i async for found in self._store.ranges(LISTING_SECONDS) for i in found.ids if i in here]
 
     async def _repair_together(self, ledger_ids: Sequence[int]) -> list[bool]:
-        """Repair ledgers concurrently. Returns a flag for each: True if it was repaired or the operator has accepted
-        its loss. Raises only errors that affect all ledgers."""
+        """Repair ledgers concurrently. Return whether each was repaired. Raises only errors that affect all ledgers."""
         results = await asyncio.gather(*(self._repair(i) for i in ledger_ids), return_exceptions=True)
         done = []
         for ledger_id, result in zip(ledger_ids, results, strict=True):
             if isinstance(result, BaseException):
                 if isinstance(result, FatalBookieError) or not isinstance(result, BookKeeperError):
                     raise result
-                if ledger_id in self._accepted_losses:
-                    log.error("ledger %d leaves limbo incomplete (%s): %s", ledger_id, ACCEPT_LOSS, result)
-                elif ledger_id not in self._precautions:
+                if ledger_id not in self._precautions:
                     log.warning("ledger %d cannot be repaired yet: %s", ledger_id, result)
-            done.append(result is None or ledger_id in self._accepted_losses)
+            done.append(result is None)
         return done
 
     async def _repair(self, ledger_id: int) -> None:
