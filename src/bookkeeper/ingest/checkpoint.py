@@ -34,8 +34,7 @@ from .query_checkpoint import query_id, stored_files
 from .reader_options import AUTO
 
 FORMAT = 4
-"""Adds `State.kind` and the fields of a record from `revised` on. A file that uses neither is written in format 3."""
-_FORMAT_3_FIELDS = FileRecord._fields.index("revised")
+"""Formats 1 to 3 lack `State.kind`, and the fields of a file's record from `revised` on."""
 COMPACT_EVERY = 100
 MAX_NOTES = 10_000
 """How many records may change without a batch before the checkpoint is compacted."""
@@ -278,11 +277,8 @@ class Checkpoint:
         return found
 
     def _store(self, name: str, content: Mapping[str, Any]) -> None:
-        """Write a file in the oldest format that can hold it, so that an older release refuses only what it must."""
-        files = {key: each and _trimmed(each) for key, each in content["files"].items()}
-        recent = self.state.kind != AUTO or any(len(each or ()) > _FORMAT_3_FIELDS for each in files.values())
-        fields = {key: value for key, value in content.items() if key != "kind" or recent} | {"files": files}
-        self._write(name, json.dumps({"format": FORMAT if recent else 3, **fields}, default=asdict).encode())
+        stored = {"format": FORMAT, **content}
+        self._write(name, json.dumps(stored, default=asdict).encode())
 
     def _write(self, name: str, data: bytes) -> None:
         temporary = f"{self._directory}/.{uuid.uuid4()}.tmp"
@@ -290,11 +286,6 @@ class Checkpoint:
             stream.write(data)
         sync_file(self._files, temporary)
         publish(self._files, temporary, f"{self._directory}/{name}")
-
-
-def _trimmed(known: FileRecord) -> tuple[object, ...]:
-    unused = not known.revised and known.rows is None and not known.partition and not known.born
-    return known[:_FORMAT_3_FIELDS] if unused else known
 
 
 def _position(marker: Marker | None) -> tuple[int, str | None]:

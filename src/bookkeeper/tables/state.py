@@ -13,6 +13,8 @@ from .serde.key_kinds import KeyKind
 from .source_tables import SourceTables
 from .storage.layout import TableFile
 
+VERSION = 3
+
 
 @dataclass(frozen=True)
 class State:
@@ -31,9 +33,8 @@ class State:
     """The staged dead letters of this version's batch, unless it is known that their table has them."""
     delivered: Sequence[str] = ()
     """In a dead-letter table: the staged files that were appended last."""
-    v: int = 2
-    """Release 0.4.0 wrote version 1, without the following fields, and stops at version 2. Release 0.5.0 stops
-    at version 3, which a table has only while it uses an option that 0.5.0 would ignore."""
+    v: int = VERSION
+    """Version 1 lacks the following fields. Versions 2 and 3 have the same fields."""
     legacy: bool = False
     """Whether release 0.4.0 has stored rows, whose types then stay."""
     options: Mapping[str, Any] = field(default_factory=dict)
@@ -78,10 +79,8 @@ class State:
     """The number of an owner's commit that has no effect, until the owner has accepted that."""
 
     def text(self) -> str:
-        """Encode the state with the lowest version that is safe."""
-        options = self.options
-        newer = options.get("omit") or options.get("change_columns") or options.get("erase_after") is not None
-        return STATE.encode(replace(self, v=3 if newer else 2)).decode()
+        """Encode the state in the current version, whichever it was read in."""
+        return STATE.encode(replace(self, v=VERSION)).decode()
 
 
 _ADDED = (
@@ -108,4 +107,4 @@ _ADDED = (
     "started_ms",
     "lost_commit",
 )
-STATE = RecordFormat(State, "state of the table", Style.COMPACT, JobError, optional=_ADDED, latest=3)
+STATE = RecordFormat(State, "state of the table", Style.COMPACT, JobError, optional=_ADDED, latest=VERSION)

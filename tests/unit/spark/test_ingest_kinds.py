@@ -65,16 +65,11 @@ def checkpoint_files(folder):
 # --- the option ---
 
 
-def test_the_checkpoint_keeps_the_kind_in_a_format_that_older_releases_refuse(folder):
+def test_the_checkpoint_keeps_the_kind(folder):
     folder.run({"a": "tea\n"})
-    for each in checkpoint_files(folder).values():
-        assert (each["format"], "kind" in each, {len(record) for record in each["files"].values()} - {13}) == (
-            3,
-            False,
-            set(),
-        )
+    assert {each["format"] for each in checkpoint_files(folder).values()} == {4}
     folder.run(fileKind="deliveries")
-    assert checkpoint_files(folder)[Path(folder.state, "ingest/state.json")]["format"] == 4
+    assert checkpoint_files(folder)[Path(folder.state, "ingest/state.json")]["kind"] == "deliveries"
     folder.run({"b": "tea\n"})
     assert folder.rows == ["tea", "tea"]
 
