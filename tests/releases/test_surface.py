@@ -56,7 +56,7 @@ def test_every_dotted_name_in_the_last_releases_manual_resolves():
 
 
 def new_names():
-    """Return the public names that the last release lacks. The blocking API is left out: it must equal the asyncio one."""
+    """Return the public names added since the release. The blocking API is omitted: it must equal the asyncio one."""
     released = released_facts("api")
     names = {fact.split()[0] for fact in PARTS["api"]()} - {fact.split()[0] for fact in released}
     aliases = ["bookkeeper.sync."]

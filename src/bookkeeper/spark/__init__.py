@@ -13,7 +13,6 @@ Requires Java 17 or newer and the spark extra (`pip install '.[spark]'` in a clo
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial

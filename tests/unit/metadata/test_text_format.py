@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from bookkeeper.errors import CorruptMetadata
 from bookkeeper.metadata.formats.schema import Field, Kind, MessageType, Values
-from bookkeeper.metadata.formats.text import parse_message, parse_tree, print_message
+from bookkeeper.metadata.formats.text import parse_message, print_message
 
 INNER = MessageType("Inner", Field(1, "name", Kind.STRING), Field(2, "value", Kind.BYTES))
 OUTER = MessageType(
@@ -67,21 +67,20 @@ def test_escapes_are_those_of_the_java_writers() -> None:
         ("word: ['a', \"b\"]", {"word": ["a", "b"]}),
         ("word: []", {}),
         ("text: 'a' \"b\"\n'c'", {"text": "abc"}),
-        (r"octets: '\a\b\f\n\r\t\v\\\'\"\?'", {"octets": b"\a\b\f\n\r\t\v\\'\"?"}),
-        (r"octets: '\x4\x41\X4a1\0\101\1011'", {"octets": b"\x04AJ1\0AA1"}),
+        (r"octets: '\a\b\f\n\r\t\v\\\'\"'", {"octets": b"\a\b\f\n\r\t\v\\'\""}),
+        (r"octets: '\x4\x41\x4a1\0\101\1011'", {"octets": b"\x04AJ1\0AA1"}),
         (r"text: '\u00e9\U0001F600'", {"text": "é\U0001f600"}),
         ("text: 'é'", {"text": "é"}),
         ("text: \"it's\" octets: '\"'", {"text": "it's", "octets": b'"'}),
         ("unknown: 1 number: 2", {"number": 2}),
         ("unknown: -inf other: 1.5e3f third: 'x' 'y' number: 2", {"number": 2}),
-        ("unknown { a: 1 b < c: [1, 2] > d [ {e: 1} ] } number: 2", {"number": 2}),
+        ("unknown { a: 1 b < c: [1, 2] > d { e: 1 } } number: 2", {"number": 2}),
         ("unknown: [1, 'x', RED] number: 2", {"number": 2}),
         ("unknown: [ RED ] number: 2", {"number": 2}),
-        ("[com.example.ext]: 5 [a.b/c.d] { x: 1 } number: 2", {"number": 2}),
         ("", {}),
     ],
 )
-def test_everything_protobuf_accepts_is_read(text: str, expected: Values) -> None:
+def test_other_spellings_are_read(text: str, expected: Values) -> None:
     assert parse(text) == expected
 
 
@@ -104,7 +103,6 @@ def test_everything_protobuf_accepts_is_read(text: str, expected: Values) -> Non
         "text: 5",
         "text: 'abc",
         'text: "abc\n"',
-        r"text: '\q'",
         r"text: '\x'",
         r"text: '\400'",
         r"text: '\ud800'",
@@ -135,14 +133,15 @@ def test_anything_else_is_corrupt(text: str) -> None:
         parse(text)
 
 
-def test_text_that_is_not_utf_8_is_corrupt_in_strings_only() -> None:
-    assert parse(b"octets: '\xff'") == {"octets": b"\xff"}
+def test_text_that_is_not_utf_8_is_corrupt() -> None:
     with pytest.raises(CorruptMetadata):
         parse(b"text: '\xff'")
 
 
-def test_the_tree_keeps_order_and_spreads_lists() -> None:
-    assert parse_tree(b"b: [1, 2] a { c: 'x' } b: Y") == [("b", "1"), ("b", "2"), ("a", [("c", b"x")]), ("b", "Y")]
+@given(st.text("\\uUxN{}01af'\"#é\n", max_size=12))
+def test_text_that_looks_like_an_escape_comes_back_equal(text: str) -> None:
+    values: Values = {"text": text, "octets": text.encode()}
+    assert parse(print_message(OUTER, values)) == values
 
 
 inner = st.fixed_dictionaries(

@@ -73,7 +73,7 @@ async def run_refill(
         try:
             if await storage.needs_integrity_check():
                 async with open_peers(runtime, config, bookie_id) as peers:
-                    refill = Refill(config, driver.ledgers, storage, bookie_id, peers, may_write)
+                    refill = Refill(driver.ledgers, storage, bookie_id, peers, may_write)
                     pause, announced = ROUND_SECONDS, None
                     while not (may_write() and await refill.round()):
                         report(refill.unrestored)
@@ -104,7 +104,6 @@ class Refill:
 
     def __init__(
         self,
-        config: ServerConfiguration,
         store: LedgerStore,
         storage: LedgerStorage,
         bookie_id: BookieId,

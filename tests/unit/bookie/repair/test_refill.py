@@ -112,7 +112,7 @@ class Home:
         self.storage = storage
         self.driver = driver
         self.peers = OtherBookies(driver)
-        self._check = lambda: Refill(config, driver.ledgers, storage, ME, self.peers, lambda: True)
+        self._check = lambda: Refill(driver.ledgers, storage, ME, self.peers, lambda: True)
         self.check = self._check()
 
     async def ledger(self, ledger_id: int, *, last: int | None, members: tuple[BookieId, ...] = (ME, B[1])) -> None:
