@@ -77,7 +77,7 @@ def test_commands_and_jobs_name_the_transaction_at_which_they_stop(
         if report.blocked_records:
             stop.set()
 
-    monkeypatch.setattr("bookkeeper.tables.pipeline.BLOCKAGE_SECONDS", 0)
+    monkeypatch.setattr("bookkeeper.tables.open_transactions.CHECK_SECONDS", 0)
     bookkeeper.spark.to_table(
         None, uri, name, str(tmp_path / "table"), follow=True, interval=0.1, on_progress=note, stop=stop
     )

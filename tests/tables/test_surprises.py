@@ -61,7 +61,8 @@ def test_an_overwritten_last_commit_is_repeated(delta, namespace, updates):
 @pytest.mark.parametrize("updates", UPDATES)
 @pytest.mark.parametrize("following", [False, True])
 def test_a_commit_that_is_overwritten_after_the_next_is_repeated(delta, monkeypatch, caplog, updates, following):
-    monkeypatch.setattr(pipelines, "CLEANING_SECONDS", 0)
+    monkeypatch.setattr(pipelines, "COMMIT_CHECK_SECONDS", 0)
+    monkeypatch.setattr("bookkeeper.tables.cleaning.PAUSE_SECONDS", 0)
     sends = [partial(delta.send, (key, value)) for key, value in (("0", {"n": 1, "new": 1}), ("1", {"n": 10}))]
     delta.send(*KEYS)
     lose = partial(overwrite, delta.table, 1)

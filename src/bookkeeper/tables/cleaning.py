@@ -20,6 +20,10 @@ from .plan import LATEST
 from .storage.layout import DATA, FEED, METADATA, RECENT, ROWS, STAGING, STATES, version_of
 from .table import Edit, Table
 
+PAUSE_SECONDS = 60.0
+"""The least pause between two cleanings."""
+PAUSE_SHARE = 0.02
+"""The pause is also at least this share of the table's history, because a cleaning's cost grows with the history."""
 THOROUGH_SECONDS = 3600.0
 """How often a cleaning lists the table's folder and log although no version has expired."""
 SWEPT = "_bookkeeper/swept"
@@ -50,6 +54,17 @@ class Cleaner:
             table.drop_staged()
             if table.state.options and history in (None, table.state.options.get("history")):
                 self._expire(thorough=False)  # the storage may be too full for a batch
+
+    def clean_if_due(self, now: float, *, last: bool) -> bool:
+        """Clean if the last cleaning is long enough ago, or in the job's `last` step. Returns whether it did."""
+        binding = self._format.binding  # it outlives a retry, which therefore does not shorten the pause
+        history = min(self._format.retention, self._format.usual_retention)
+        pause = max(PAUSE_SECONDS, history * PAUSE_SHARE)
+        if now < binding.cleaned + pause and not last:
+            return False
+        binding.cleaned = now
+        self.clean(last=last)
+        return True
 
     def clean(self, *, last: bool) -> None:
         """Expire the versions beyond the table's retention, and delete the files that only they named."""

@@ -68,3 +68,15 @@ def classified(error: Exception, subject: str = "") -> BookKeeperError:
     found = (DeniedError if isinstance(error, _DENIALS) else TransientError)(subject + text)
     found.__cause__ = error
     return found
+
+
+def classified_for_step(error: Exception, table: str, *, has_opened: bool, has_stored: bool) -> BookKeeperError:
+    """Like `classified`, but a refusal counts as transient once the service has accepted this run's settings.
+
+    Opening the table proves that for a store or a catalog, and storing a record for the schema registry.
+    """
+    found = classified(error, f"table {table}: ")
+    if not isinstance(found, RefusalError):
+        return found
+    has_worked = has_stored if isinstance(found, RegistryRefusalError) else has_opened
+    return TransientError(str(found)) if has_worked else found

@@ -1,0 +1,60 @@
+"""Opens a table in the format that the job's plan names, and refuses a folder that holds the other format."""
+
+from __future__ import annotations
+
+from pyarrow import fs
+
+from ...spark.errors import OptionError
+from ...spark.files import locate
+from ..failures import BadAccessError
+from ..plan import TablePlan
+from ..storage.files import Storage
+from ..storage.layout import METADATA
+from .api import TableFormat
+from .binding import Binding
+
+_DELTA_LOG = "_delta_log"
+_ICEBERG_HINT = f"{METADATA}/version-hint.text"
+
+
+def open_format(plan: TablePlan, table: str, binding: Binding) -> TableFormat:
+    """Open a table for writing. Raises `OptionError` if its folder already holds a table of the other format."""
+    opened = open_unchecked(plan, table, binding)
+    storage = opened.storage if plan.format == "delta" else Storage(table)
+    is_plain_folder = plan.catalog is None
+    is_first_use = binding.identity is None
+    if is_plain_folder and is_first_use and _has_other_format(storage, plan.format):
+        raise OptionError(f"{table} holds a table of another format than {plan.format}; name that format")
+    return opened
+
+
+def open_unchecked(plan: TablePlan, table: str, binding: Binding) -> TableFormat:
+    """Open a table without checking its folder. Each format's library is imported only if it is used."""
+    if plan.format == "delta":
+        from .delta.table import DeltaFormat
+
+        return DeltaFormat(table, binding)
+    try:
+        from .iceberg.table import IcebergFormat
+    except Exception as error:  # importing PyIceberg reads its configuration
+        raise OptionError(f"cannot load PyIceberg; check the file .pyiceberg.yaml: {error}") from None
+    return IcebergFormat(table, plan.catalog, binding)
+
+
+def _has_other_format(storage: Storage, format: str) -> bool:
+    """Check a table's folder. This is the first request to its store, and so shows a wrong address or credential."""
+    try:
+        if format == "iceberg":
+            return _exists(storage, _DELTA_LOG)
+        if _exists(storage, _ICEBERG_HINT):
+            return True
+        return any(path.endswith(".metadata.json") for path in storage.listing(METADATA))
+    except OSError as error:
+        place = locate(storage.location)
+        if place.is_local:
+            raise
+        raise BadAccessError.of_store(place.name, error) from error
+
+
+def _exists(storage: Storage, path: str) -> bool:
+    return bool(storage.info(path).type != fs.FileType.NotFound)
