@@ -328,3 +328,15 @@ async def test_a_marked_write_needs_the_ledger_its_version_and_the_lock(store):
     with pytest.raises(SessionLost):
         await lock.write_marked(closed, version, ["a:1"])
     assert not (await q.ledgers.read(5, fresh=True)).value.closed
+
+
+async def test_skipped_ledgers_are_not_locked(store):
+    marks = (await store.open()).underreplication
+    for ledger_id in range(4):
+        await marks.mark(ledger_id, ["a:1"])
+    lock = await marks.get(skipped={0, 1, 3})
+    assert (lock.ledger_id, lock.mark_version) == (2, await marks.mark_version(2))
+    assert await marks.poll(skipped={0, 1, 3}) is None
+    await marks.mark(2, ["a:1"])
+    assert await marks.mark_version(2) != lock.mark_version
+    assert (await marks.poll(skipped={0, 1})).ledger_id == 3

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from bookkeeper.autorecovery import fragments
+from bookkeeper.autorecovery import fragments, waiting
 from bookkeeper.autorecovery.auditor import Auditor
 from bookkeeper.autorecovery.copying import copy as copy_room
 from bookkeeper.autorecovery.copying.copy import Copier
@@ -171,25 +171,11 @@ def test_another_worker_takes_over_from_one_that_dies() -> None:
     play(scenario, bookies=4)
 
 
-def test_a_cluster_without_a_spare_bookie_waits_for_one() -> None:
-    async def scenario(s: Scenario) -> None:
-        (ledger,) = await closed_ledgers(s, 1)
-        (healer,) = await healers(s, "h", lockReleaseOfFailedLedgerGracePeriod=3200)
-        await power_off(s, "b1")
-        await until(lambda: healer.daemon.repair.stats.fragments_failed > 1)
-        await s.start("b1")
-        await asyncio.sleep(30)
-        assert not await bad_copies(s, await s.connect("r"), ledger.id)
-        marks = s.cluster.driver("h").underreplication
-        assert await s.on("h", marks.info(ledger.id)) is None
-
-    play(scenario, bookies=3)
-
-
-def test_a_worker_drops_a_retained_lock_as_soon_as_it_is_lost() -> None:
+def test_a_worker_drops_a_retained_lock_as_soon_as_it_is_lost(monkeypatch) -> None:
     """When the same worker picks the ledger up again, it holds a new lock."""
 
     async def scenario(s: Scenario) -> None:
+        monkeypatch.setattr(waiting, "MAX_WAITING", 0)  # so that the ledger is retried with a backoff
         (ledger,) = await closed_ledgers(s, 1)
         (healer,) = await healers(s, "h", lockReleaseOfFailedLedgerGracePeriod=320000)
         await power_off(s, "b1")

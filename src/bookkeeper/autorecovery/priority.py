@@ -11,7 +11,10 @@ ids for each number of surviving copies, ascending. An empty record means that n
 
 from __future__ import annotations
 
+import asyncio
 import logging
+from collections.abc import Collection
+from contextlib import suppress
 
 from ..errors import LockHeld
 from ..metadata.api import LedgerLock, UnderreplicationStore
@@ -101,14 +104,34 @@ class RepairQueue:
         self._read_at = float("-inf")
         self._urgent: list[int] = []  # the most urgent is last
         self._tried: set[int] = set()  # since the audit of `_record` began
+        self._search: asyncio.Timeout | None = None  # while `take` waits for any marked ledger
 
-    async def take(self) -> LedgerLock:
-        """Wait for an under-replicated ledger and lock it. Raises `MetadataError`."""
+    async def take(self, skipped: Collection[int] = ()) -> LedgerLock:
+        """Wait for an under-replicated ledger that is not `skipped`, and lock it. Raises `MetadataError`."""
+        while True:
+            lock = await self._take_urgent(skipped)
+            if lock is not None:
+                return lock
+            try:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(None) as self._search:
+                        return await self._marks.get(skipped)
+            finally:
+                self._search = None
+
+    def search_again(self) -> None:
+        """Make a waiting `take` notice that it skips fewer ledgers, and rank the urgent ones among them first again."""
+        self._record = b""
+        self._read_at = float("-inf")
+        if self._search is not None and not self._search.expired():
+            self._search.reschedule(0)
+
+    async def _take_urgent(self, skipped: Collection[int]) -> LedgerLock | None:
         await self._refresh()
         while self._urgent:
             ledger_id = self._urgent.pop()
             self._tried.add(ledger_id)
-            if await self._marks.info(ledger_id) is None:
+            if ledger_id in skipped or await self._marks.info(ledger_id) is None:
                 continue
             await self._rate.take(1)
             await self._marks.wait_enabled()
@@ -116,7 +139,7 @@ class RepairQueue:
                 return await self._marks.acquire(ledger_id, with_mark=True)
             except LockHeld:
                 continue
-        return await self._marks.get()
+        return None
 
     async def _refresh(self) -> None:
         if self._runtime.now() - self._read_at < REFRESH_SECONDS:

@@ -61,6 +61,9 @@ log = logging.getLogger(__name__)
 MAX_UNREADABLE = 50_000
 """Fragments whose unreadable entry is remembered."""
 
+NO_TARGET_LOG_SECONDS = 600.0
+"""A lack of targets usually affects every ledger of a lost bookie, so only one example is logged in this time."""
+
 
 class Repair:
     """Finds and re-replicates the under-replicated fragments of ledgers."""
@@ -88,6 +91,7 @@ class Repair:
         self.yielding = Yielding(client.context.runtime, driver, self.bookie_cache)
         self.stats = WorkerStats()
         self._unreadable: OrderedDict[tuple[int, int], int] = OrderedDict()  # (ledger, fragment) -> entry
+        self._no_target_logged_at = float("-inf")
 
     async def available(self) -> frozenset[BookieId]:
         """Read the currently registered bookies, writable or read-only, from the store. Raises `MetadataError`."""
@@ -273,6 +277,11 @@ class Repair:
             raise error
         self.stats.fragments_failed += 1
         self.stats.exceptions[type(error).__name__] += 1
+        if isinstance(error, NotEnoughBookiesError):
+            now = self._context.runtime.now()
+            if now < self._no_target_logged_at + NO_TARGET_LOG_SECONDS:
+                return
+            self._no_target_logged_at = now
         log.warning(
             *("ledger %d: the fragment at entry %d cannot be repaired now: %s", fragment.ledger_id),
             *(fragment.first, error),

@@ -15,6 +15,7 @@ the mark if nothing is missing. The store removes it only if nobody has marked t
 - *Ledgers that cannot be repaired now.* The lock is kept for a time that doubles with every failure, up to a minute or
   `lockReleaseOfFailedLedgerGracePeriod`, or until a bookie becomes writable. The worker continues with the next ledger
   at once. It pauses only when the metadata store or the worker itself fails.
+- *Ledgers without a target* are not retried, and keep no lock. They wait for a change in the cluster (`waiting`).
 - *Restarts.* A ledger that lacks only bookies of a restarting machine waits for them, for a limited time (`restarts`).
 - *Slow bookies.* Ledgers that lack copies only on slow bookies take turns in the background, because those copies
   yield to writers (`copying.yielding`).
@@ -59,6 +60,7 @@ from .locks import LockLostError, while_held
 from .priority import RepairQueue
 from .repair import Repair
 from .restarts import POLL_SECONDS, Restarts
+from .waiting import WaitingLedgers
 
 log = logging.getLogger(__name__)
 
@@ -109,6 +111,7 @@ class ReplicationWorker:
         self.lock_changes = 0
         """How often it has taken or released a lock."""
         self._queue = RepairQueue(runtime, driver.underreplication, config.zkReplicationTaskRateLimit)
+        self.waiting = WaitingLedgers(runtime, driver.underreplication, client, repair, self._queue.search_again)
         self._arrival = asyncio.Event()  # set, and replaced, when a bookie becomes writable
         self._deferred_slots = asyncio.Semaphore(DEFERRED_AT_ONCE)
         self._slow_turn = asyncio.Lock()
@@ -126,10 +129,12 @@ class ReplicationWorker:
         """Repair under-replicated ledgers until cancelled. It can then run again."""
         try:
             self._tasks.spawn(self._watch_arrivals(), name="bookies")
+            self._tasks.spawn(self._sweep_waiting(), name="waiting ledgers")
             at_once = range(self._config.rwLedgersAtOnce)
             await asyncio.gather(*(self._tasks.spawn(self._work(), name="worker") for _ in at_once))
         finally:
             await self._tasks.close()
+            self.waiting.resume_all()  # no arrival is noticed until the next run
             self._tasks = _task_scope(self._runtime)
 
     async def _work(self) -> None:
@@ -139,6 +144,16 @@ class ReplicationWorker:
                     await self.next()
                     continue
                 except (MetadataError, BKError, LockLostError) as error:
+                    self._report_pause(error)
+            await asyncio.sleep(self._config.rwRereplicateBackoffMs / 1000)
+
+    async def _sweep_waiting(self) -> None:
+        while True:
+            with guarded("replication worker"):
+                try:
+                    await self.waiting.sweep()
+                    continue
+                except (MetadataError, BKError) as error:
                     self._report_pause(error)
             await asyncio.sleep(self._config.rwRereplicateBackoffMs / 1000)
 
@@ -161,6 +176,7 @@ class ReplicationWorker:
                             if known is not None and writable.value - known:
                                 self._arrival.set()
                                 self._arrival = asyncio.Event()
+                                self.waiting.resume_all()
                             known = writable.value
                 except MetadataError as error:
                     log.warning("cannot watch the bookies: %s; retrying", error)
@@ -172,7 +188,7 @@ class ReplicationWorker:
             while len(self._kept) >= MAX_DEFERRED:
                 self._fewer_kept.clear()
                 await self._fewer_kept.wait()
-            lock = await self._queue.take()
+            lock = await self._queue.take(self.waiting.ids)
             self.lock_changes += 1
             return lock
 
@@ -203,6 +219,7 @@ class ReplicationWorker:
 
     async def _rereplicate(self, lock: LedgerLock) -> bool:
         ledger_id, arrival = lock.ledger_id, self._arrival
+        mark_version = lock.mark_version
         mover = self._repair.mover(lock)
         recheck_after = 0.0
         try:
@@ -225,6 +242,9 @@ class ReplicationWorker:
             if self._config.repairedPlacementPolicyNotAdheringBookieEnabled and record.closed:
                 replicated, recheck_after = await self._repair.adhere(mover, record), mover.unstable_seconds
                 replicated = replicated and not (await self._examine(ledger_id))[2]
+            may_wait = not replicated and not arrival.is_set()
+            if may_wait and await self.waiting.add_if_stuck(record, last_confirmed, damages, mark_version):
+                return False
         except (NoSuchLedgerOnMetadataError, NoSuchLedger):
             replicated = True
         except (ServiceUnavailable, SessionLost):

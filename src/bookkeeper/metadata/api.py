@@ -23,7 +23,7 @@ ZooKeeper and etcd. Higher layers use only this interface, which guarantees the 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from typing import Protocol
@@ -170,11 +170,17 @@ class CookieStore(Protocol):
         """Delete a bookie's cookie. Raises `CookieNotFound`, `CookieConflict`."""
 
 
+SKIPPED_MARKS_PER_SECOND = 5000
+"""After a search that found nothing, `UnderreplicationStore.get` pauses so that it lists no more skipped marks."""
+
+
 class LedgerLock(Protocol):
     """The exclusive lock under which one replication worker repairs a ledger."""
 
     ledger_id: int
     lost: asyncio.Event
+    mark_version: Version | None
+    """The version of the ledger's mark that `mark_replicated` deletes, or None if this lock may not delete the mark."""
 
     async def write_marked(self, metadata: LedgerMetadata, expected: Version, replicas: Sequence[str]) -> None:
         """Mark `replicas` as missing and compare-and-set the ledger's metadata, only if this lock is still held.
@@ -198,15 +204,17 @@ class UnderreplicationStore(Protocol):
 
     async def info(self, ledger_id: int) -> UnderreplicatedLedger | None: ...
 
+    async def mark_version(self, ledger_id: int) -> Version | None: ...
+
     def list(
         self, predicate: Callable[[Sequence[str]], bool] | None = None
     ) -> AsyncGenerator[UnderreplicatedLedger, None]: ...
 
-    async def poll(self) -> LedgerLock | None:
-        """Lock any under-replicated ledger that is not locked. Returns None if there is none."""
+    async def poll(self, skipped: Collection[int] = ()) -> LedgerLock | None:
+        """Lock any under-replicated ledger that is neither locked nor `skipped`. Returns None if there is none."""
 
-    async def get(self) -> LedgerLock:
-        """Wait for an under-replicated ledger that is not locked, and lock it."""
+    async def get(self, skipped: Collection[int] = ()) -> LedgerLock:
+        """Wait until `poll` would find a ledger, and lock it. Only a change in the store starts another search."""
 
     async def acquire(self, ledger_id: int, *, with_mark: bool = False) -> LedgerLock:
         """Lock a ledger, whether or not it is marked as under-replicated. Raises `LockHeld`.

@@ -8,14 +8,15 @@ CLUSTER   underreplication/...        layout, disable flag, delay, check times, 
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Sequence
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from contextlib import aclosing
 from functools import partial
 
 from ....errors import AlreadyDisabled, AlreadyEnabled, LockHeld, NotInitialized, SessionLost
 from ....runtime import TaskScope
 from ....types import BookieId
-from ...api import CheckKind, UnderreplicatedLedger, Version
+from ...api import SKIPPED_MARKS_PER_SECOND, CheckKind, UnderreplicatedLedger, Version
 from ...formats import underreplication as format_
 from ...formats.ledger import serialize
 from ...ledger_metadata import LedgerMetadata
@@ -32,7 +33,12 @@ LAST_AUDITOR = "underreplication/auditorelection"
 VOTE_COUNTER = "underreplication/votes"
 
 POLL_WINDOW = 500
-"""Unlocked marks that one poll chooses from. Successive polls move through all marks."""
+"""The marks of one listing. Successive listings move through all marks."""
+
+MAX_CANDIDATES = 50
+"""The ledgers to remember from one listing. With more, other workers would often have taken them first."""
+
+_Keys = list[str]
 
 
 class Lock(EphemeralRecord):
@@ -98,6 +104,7 @@ class Underreplication:
         self._store_mark_time = store_mark_time
         self._random = link.runtime.random("underreplication")
         self._poll_after = ""
+        self._candidates: _Keys = []
 
     # --- marks ---
 
@@ -112,6 +119,10 @@ class Underreplication:
         """Return a ledger's under-replication mark, or None."""
         record = await self._link.get("underreplication.info", Table.MARKS, ledger_key(ledger_id))
         return None if record is None else format_.parse_mark(record.data, ledger_id)
+
+    async def mark_version(self, ledger_id: int) -> Version | None:
+        record = await self._link.get("underreplication.mark_version", Table.MARKS, ledger_key(ledger_id))
+        return None if record is None else record.version
 
     async def list(
         self, predicate: Callable[[Sequence[str]], bool] | None = None
@@ -130,40 +141,67 @@ class Underreplication:
 
     # --- locks ---
 
-    async def poll(self) -> Lock | None:
-        """Lock a random under-replicated ledger that is not locked. Returns None if there is none."""
-        session = await self._link.session.live()
-        chance = self._random.random()
-        after = next_after = self._poll_after
+    async def poll(self, skipped: Collection[int] = ()) -> Lock | None:
+        """Lock a random under-replicated ledger that is neither locked nor `skipped`. Returns None if there is none."""
+        attempted: set[str] = set()
+        while True:
+            if not self._candidates:
+                self._candidates = await self._find_candidates(skipped, attempted)
+            if not self._candidates:
+                return None
+            key = self._candidates.pop()
+            attempted.add(key)
+            if int(key) in skipped:
+                continue
+            lock = await self._try_lock(key)
+            if lock is not None:
+                return lock
 
-        def poll(tx: Transaction, tried: list[Lock]) -> Lock | None:
-            nonlocal next_after
+    async def _find_candidates(self, skipped: Collection[int], attempted: Collection[str]) -> _Keys:
+        """Return some unlocked marks in random order, from the next window that has any."""
+        locked = await self._link.change("underreplication.poll", _locked_keys)
+        after = self._poll_after
+        has_wrapped = not after
+        while True:
+            window = await self._link.read("underreplication.poll", partial(_mark_keys_after, after))
+            free = [key for key in window if key not in locked and key not in attempted and int(key) not in skipped]
+            is_last_window = len(window) < POLL_WINDOW
+            after = "" if is_last_window else window[-1]
+            if free:
+                self._poll_after = after
+                return self._random.sample(free, min(len(free), MAX_CANDIDATES))
+            if is_last_window and has_wrapped:
+                self._poll_after = ""
+                return []
+            has_wrapped |= is_last_window
+
+    async def _try_lock(self, key: str) -> Lock | None:
+        """Lock a ledger if it is still marked and unlocked."""
+        session = await self._link.session.live()
+
+        def create(tx: Transaction, tried: list[Lock]) -> Lock | None:
             _open(tx)
             for lock in tried:
                 if lock.is_ours(tx):
                     return lock
-            free = _unlocked_marks(tx, after) or _unlocked_marks(tx, "")
-            next_after = free[-1] if len(free) >= POLL_WINDOW else ""
-            if not free:
+            mark = tx.get(Table.MARKS, key)
+            if mark is None or tx.get(Table.LOCKS, key) is not None:
                 return None
-            key = free[int(chance * len(free))]
-            mark, holder = tx.get(Table.MARKS, key), tx.get(Table.LOCKS, key)  # the commit depends on both
-            assert mark is not None
-            assert holder is None
             lock = Lock(self._link, int(key), session, mark.version, self._mark_time)
             tried.append(lock)
             tx.put(Table.LOCKS, key, self._owner, session=session)
             return lock
 
-        taken = await self._link.acquire("underreplication.poll", poll)
-        self._poll_after = next_after
-        return taken
+        return await self._link.acquire("underreplication.poll", create)
 
-    async def get(self) -> Lock:
-        """Wait until re-replication is enabled and an under-replicated ledger is not locked, and lock it."""
+    async def get(self, skipped: Collection[int] = ()) -> Lock:
+        """Wait until re-replication is enabled and `poll` finds a ledger, and lock it."""
 
         async def attempt() -> Lock | None:
-            return await self.poll() if await self.is_enabled() else None
+            lock = await self.poll(skipped) if await self.is_enabled() else None
+            if lock is None and skipped:
+                await asyncio.sleep(len(skipped) / SKIPPED_MARKS_PER_SECOND)
+            return lock
 
         return await self._link.until(
             "underreplication.get", ((Table.MARKS, None), (Table.LOCKS, None), (Table.CLUSTER, DISABLED)), attempt
@@ -283,9 +321,13 @@ def _put(key: str, data: bytes, tx: Transaction) -> None:
     tx.put(Table.CLUSTER, key, data)
 
 
-def _unlocked_marks(tx: Transaction, after: str) -> list[str]:
-    locked = frozenset(tx.peek_keys(Table.LOCKS))
-    return [key for key in tx.peek_keys(Table.MARKS, after=after, limit=len(locked) + POLL_WINDOW) if key not in locked]
+def _locked_keys(tx: Transaction) -> frozenset[str]:
+    _open(tx)
+    return frozenset(tx.peek_keys(Table.LOCKS))
+
+
+def _mark_keys_after(after: str, tx: Transaction) -> list[str]:
+    return tx.peek_keys(Table.MARKS, after=after, limit=POLL_WINDOW)
 
 
 def _add_to_mark(ledger_id: int, missing: Sequence[str], ctime: int, tx: Transaction) -> Version:

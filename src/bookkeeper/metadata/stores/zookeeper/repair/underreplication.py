@@ -16,6 +16,7 @@ sends no requests.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator, Sequence
 from random import Random
@@ -25,7 +26,7 @@ from .....runtime.api import Runtime
 from .....runtime.concurrency import AT_ONCE, concurrently
 from .....runtime.tasks import TaskScope
 from .....runtime.waiting.rate_limit import RateLimit
-from ....api import UnderreplicatedLedger, Version
+from ....api import SKIPPED_MARKS_PER_SECOND, UnderreplicatedLedger, Version
 from ....formats.underreplication import LAYOUT, check_layout, encode_lock, encode_mark, parse_lock, parse_mark
 from ....ledger_metadata import LedgerMetadata
 from ....tree import Create, Delete
@@ -37,8 +38,6 @@ from ..session.listings import Listings
 from ..session.watching import Pacer
 from ..settings import ZooKeeperSettings
 from .switches import RepairSwitches
-
-_NOT_LOCKED_THROUGH_A_MARK: Version = -1
 
 Ids = list[int]
 
@@ -62,25 +61,26 @@ class ZooKeeperLedgerLock:
     """A held replication lock on a ledger (implements `LedgerLock`)."""
 
     def __init__(
-        self, store: ZooKeeperUnderreplication, ledger_id: int, owned: OwnedNode, mark_version: Version
+        self, store: ZooKeeperUnderreplication, ledger_id: int, owned: OwnedNode, mark_version: Version | None
     ) -> None:
         self.ledger_id = ledger_id
         self.lost = owned.lost
         self._store = store
         self._owned = owned
-        self._mark_version = mark_version
+        self.mark_version = mark_version
 
     async def write_marked(self, metadata: LedgerMetadata, expected: Version, replicas: Sequence[str]) -> None:
         await self._store.mark(self.ledger_id, replicas)  # only the lock's holder can remove it
-        if await self._store.mark_version(self.ledger_id) == self._mark_version + 1:  # a new node has version 0
-            self._mark_version += 1
+        own_version = 0 if self.mark_version is None else self.mark_version + 1  # a new node has version 0
+        if await self._store.mark_version(self.ledger_id) == own_version:
+            self.mark_version = own_version
         await self._store.records.write_locked(metadata, expected, self._owned)
 
     async def mark_replicated(self) -> bool:
         try:
-            if self._mark_version == _NOT_LOCKED_THROUGH_A_MARK or self.lost.is_set():
+            if self.mark_version is None or self.lost.is_set():
                 return False
-            return await self._store.delete_mark(self.ledger_id, self._mark_version, self._owned)
+            return await self._store.delete_mark(self.ledger_id, self.mark_version, self._owned)
         finally:
             await self.release()
 
@@ -242,22 +242,24 @@ class ZooKeeperUnderreplication(RepairSwitches):
 
     # --- locks ---
 
-    async def poll(self) -> ZooKeeperLedgerLock | None:
+    async def poll(self, skipped: Collection[int] = ()) -> ZooKeeperLedgerLock | None:
         await self._open()
-        return await self._search(self._names)
+        return await self._search(self._names, skipped)
 
-    async def get(self) -> ZooKeeperLedgerLock:
+    async def get(self, skipped: Collection[int] = ()) -> ZooKeeperLedgerLock:
         await self._rate.take(1)
         while True:
             await self.wait_enabled()
             await self._open()
             seen = self._listings.changes
             try:
-                lock = await self._search(self._listings.names)
+                lock = await self._search(self._listings.names, skipped)
             except SessionLost:
                 continue  # an attempt to lock coincided with the end of the session
             if lock is not None:
                 return lock
+            if skipped:
+                await asyncio.sleep(len(skipped) / SKIPPED_MARKS_PER_SECOND)
             if await self._complete():
                 await self._listings.changed_since(seen)
 
@@ -268,18 +270,19 @@ class ZooKeeperUnderreplication(RepairSwitches):
                 self._opened = False
         return self._opened
 
-    async def _search(self, names: Names) -> ZooKeeperLedgerLock | None:
+    async def _search(self, names: Names, skipped: Collection[int]) -> ZooKeeperLedgerLock | None:
         """Find and lock an under-replicated ledger, or return None. Other candidates are kept for the next search."""
         passed: set[int | None] = set()
         while True:
             while self._seen:
                 ledger_id = self._seen.pop()
                 passed.add(ledger_id)
-                if (lock := await self._try_lock(ledger_id)) is not None:
+                lock = None if ledger_id in skipped else await self._try_lock(ledger_id)
+                if lock is not None:
                     return lock
-            skipped = passed | {mark_ledger_id(name) for name in await names(self._locks)}
+            locked = {mark_ledger_id(name) for name in await names(self._locks)}
             found: Ids = []
-            await self._collect_below(self._ledgers, 0, names, skipped, found)
+            await self._collect_below(self._ledgers, 0, names, passed.union(locked, skipped), found)
             if not found:
                 return None
             self._seen = found
@@ -323,7 +326,7 @@ class ZooKeeperUnderreplication(RepairSwitches):
         if owned is None:
             raise LockHeld(f"ledger {ledger_id} is locked by another replication worker")
         stat = await self._zk.exists(self._mark(ledger_id)) if with_mark else None
-        return ZooKeeperLedgerLock(self, ledger_id, owned, stat.version if stat else _NOT_LOCKED_THROUGH_A_MARK)
+        return ZooKeeperLedgerLock(self, ledger_id, owned, stat.version if stat else None)
 
     async def is_locked(self, ledger_id: int) -> bool:
         return await self._zk.exists(self._lock(ledger_id)) is not None

@@ -1,0 +1,172 @@
+"""The marked ledgers whose missing copies no bookie can take (spec autorecovery-admin §4.6).
+
+Such a ledger is examined once, which fills the gaps on its running bookies. Its lock is then released, and the worker
+skips it. So the cost of repair follows events, instead of the number of ledgers times the length of an outage.
+
+A ledger stops waiting when any bookie becomes writable. Other changes have no event, such as freed space or a new
+report of damage. A sweep finds those at a fixed rate, from the ledger's metadata and mark alone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Sequence
+from enum import Enum, auto
+from itertools import islice
+from typing import NamedTuple
+
+from ..client.client import BookKeeper
+from ..errors import CorruptMetadata, NoSuchLedger, NoSuchLedgerOnMetadataError
+from ..metadata.api import UnderreplicationStore, Version
+from ..metadata.ledger_metadata import LedgerMetadata
+from ..runtime import Runtime
+from ..runtime.concurrency import concurrently
+from ..types import BookieId, LedgerState
+from .checker import Damage
+from .fragments import bookies_of, fragments_of
+from .repair import Repair
+
+log = logging.getLogger(__name__)
+
+MAX_WAITING = 200_000
+"""Further ledgers are retried with a backoff, like those that have failed for other reasons."""
+
+SWEEP_LEDGERS = 25
+SWEEP_SECONDS = 5.0
+"""The sweep checks that many ledgers in this time. It does not pause while most of them have become repairable."""
+
+REPORT_SECONDS = 60.0
+
+
+class _Finding(Enum):
+    NOTHING = auto()
+    CHANGED = auto()
+    """The ledger needs another examination, after which it will probably wait again."""
+    REPAIRABLE = auto()
+
+
+class _Cause(NamedTuple):
+    """What was known about a ledger when it began to wait."""
+
+    last_confirmed: int
+    missing: frozenset[BookieId]
+    """Its bookies that were not registered."""
+    mark_version: Version | None
+    """At the time of locking, so that a report during the examination counts as new."""
+
+
+class WaitingLedgers:
+    """`on_resume` is called when ledgers have stopped waiting. The coroutines raise `MetadataError` and `BKError`."""
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        marks: UnderreplicationStore,
+        client: BookKeeper,
+        repair: Repair,
+        on_resume: Callable[[], None],
+    ) -> None:
+        self._runtime = runtime
+        self._marks = marks
+        self._client = client
+        self._repair = repair
+        self._on_resume = on_resume
+        self._causes: OrderedDict[int, _Cause] = OrderedDict()  # the least recently checked is first
+        self._reported_count = 0
+        self._reported_at = float("-inf")
+
+    @property
+    def ids(self) -> Collection[int]:
+        """A live view of the waiting ledgers."""
+        return self._causes.keys()
+
+    async def add_if_stuck(
+        self, record: LedgerMetadata, last_confirmed: int, damages: Sequence[Damage], mark_version: Version | None
+    ) -> bool:
+        """Let an examined ledger wait if it lacks only copies on absent bookies, and no bookie can take any of them.
+
+        Returns whether it waits.
+        """
+        missing = frozenset(bookies_of(record) - await self._repair.bookie_cache.available())
+        damaged = {bookie for damage in damages for bookie in damage.bookies}
+        if not missing or not damaged <= missing:
+            return False
+        if len(self._causes) >= MAX_WAITING:
+            return False
+        if await self._can_progress(record, last_confirmed, missing):
+            return False
+        self._causes[record.ledger_id] = _Cause(last_confirmed, missing, mark_version)
+        return True
+
+    def resume_all(self) -> None:
+        """Let the worker examine every waiting ledger again."""
+        if self._causes:
+            self._causes.clear()
+            self._on_resume()
+
+    async def sweep(self) -> None:
+        """Check the least recently checked ledgers, and then pause unless most of them can now be repaired."""
+        batch = dict(islice(self._causes.items(), SWEEP_LEDGERS))
+        for ledger_id in batch:
+            self._causes.move_to_end(ledger_id)
+        findings = await concurrently(self._check(ledger_id, cause) for ledger_id, cause in batch.items())
+        resumed = [ledger_id for ledger_id, found in zip(batch, findings, strict=True) if found is not _Finding.NOTHING]
+        for ledger_id in resumed:
+            self._causes.pop(ledger_id, None)
+        if resumed:
+            self._on_resume()
+        self._report()
+        if findings.count(_Finding.REPAIRABLE) <= SWEEP_LEDGERS // 2:
+            await asyncio.sleep(SWEEP_SECONDS)
+
+    async def _check(self, ledger_id: int, cause: _Cause) -> _Finding:
+        """Find out whether another attempt could do more for a waiting ledger than the last one did."""
+        try:
+            record = await self._client.get_ledger_metadata(ledger_id, fresh=True)
+        except (NoSuchLedgerOnMetadataError, NoSuchLedger):
+            return _Finding.REPAIRABLE  # the worker clears the mark
+        except CorruptMetadata:
+            return _Finding.CHANGED
+        available = await self._repair.bookie_cache.available()
+        missing = frozenset(bookies_of(record) - available)
+        last_confirmed = record.last_entry_id if record.closed else cause.last_confirmed
+        if not cause.missing <= missing:
+            return _Finding.REPAIRABLE  # a bookie has returned, or another worker has replaced it
+        if await self._can_progress(record, last_confirmed, missing):
+            return _Finding.REPAIRABLE
+        mark = await self._marks.info(ledger_id)
+        if mark is None:
+            return _Finding.CHANGED
+        # A writer keeps renewing the mark for an absent bookie. Only a report about a running one can be acted on.
+        names_running_bookie = not available.isdisjoint(mark.replicas)
+        if names_running_bookie and await self._marks.mark_version(ledger_id) != cause.mark_version:
+            return _Finding.CHANGED
+        return _Finding.NOTHING
+
+    async def _can_progress(self, record: LedgerMetadata, last_confirmed: int, missing: frozenset[BookieId]) -> bool:
+        """Return whether the ledger has an abandoned recovery to finish, or a replacement for a `missing` bookie."""
+        if record.state is LedgerState.IN_RECOVERY:
+            return True
+        present = bookies_of(record) - missing
+        for fragment in fragments_of(record, last_confirmed):
+            gone = fragment.gone(present)
+            if gone and await self._repair.replaceable(record, Damage(fragment, gone)):
+                return True
+        return False
+
+    def _report(self) -> None:
+        """Log one line for all waiting ledgers when their number has changed, at a limited rate."""
+        count = len(self._causes)
+        now = self._runtime.now()
+        if count == self._reported_count or now < self._reported_at + REPORT_SECONDS:
+            return
+        self._reported_count = count
+        if count:
+            self._reported_at = now
+            log.warning(
+                "%d under-replicated ledgers wait for a bookie that can take their copies: start the missing "
+                "bookies, add one, or free space; `bookkeeper doctor` names the cause",
+                count,
+            )
