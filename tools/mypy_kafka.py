@@ -31,6 +31,7 @@ REQUESTS |= {name: each for name, each in _OWN.items() if name.endswith("Request
 SCALARS = {
     "bool": "bool",
     "string": "str",
+    "float64": "float",
     **dict.fromkeys(["int8", "int16", "int32", "int64", "bitfield"], "int"),
     **dict.fromkeys(["bytes", "records", "uuid"], "bytes"),
 }

@@ -156,6 +156,8 @@ if TYPE_CHECKING:
     from .streams.retention.truncation import Retained as Retained
     from .streams.rows.schema import StreamSchema as StreamSchema
     from .topics.access_admin import AclAdmin as AclAdmin, StoredUser as StoredUser, UserAdmin as UserAdmin
+    from .topics.quota_admin import ClientQuota as ClientQuota, QuotaAdmin as QuotaAdmin
+    from .topics.quotas import InvalidQuotaError as InvalidQuotaError
     from .topics.acls import InvalidAclError as InvalidAclError
     from .topics.consumer import TopicRecord as TopicRecord
     from .topics.producer import Produced as Produced
@@ -249,6 +251,8 @@ _LAZY = {
     "topics.consumer": "TopicRecord",
     "topics.producer": "Produced TopicProducer",
     "topics.credentials": "InvalidCredentialError",
+    "topics.quota_admin": "ClientQuota QuotaAdmin",
+    "topics.quotas": "InvalidQuotaError",
     "topics.errors": (
         "GroupNotFoundError InvalidPartitionsError InvalidTopicConfigError InvalidTopicError OldBrokerError "
         "TopicError TopicExistsError TopicLimitError TopicNotFoundError"

@@ -148,6 +148,7 @@ ACL = {"resource_type": 2, "resource_name": "plain", "resource_pattern_type": 3,
 ACL |= {"operation": 3, "permission_type": 3}
 ANY_ACL = {"resource_type_filter": 1, "pattern_type_filter": 1, "operation": 1, "permission_type": 1}
 ANY_ACL |= dict.fromkeys(("resource_name_filter", "principal_filter", "host_filter"))
+QUOTA = {"entity": [{"entity_type": "user", "entity_name": "u"}], "ops": [{"key": "request_percentage", "value": 50}]}
 USER = {"name": "a", "mechanism": 1, "iterations": 4096, "salt": bytes(16), "salted_password": bytes(32)}
 
 FINDS_PRODUCERS = Grows("a broker looks once for producer state in every segment", only=SINKS)
@@ -211,6 +212,8 @@ BROKER_ROWS = [
     general("DeleteAcls", {"filters": [ANY_ACL]}),
     general("DescribeUserScramCredentials", {"users": None}),
     general("AlterUserScramCredentials", {"upsertions": [USER]}),
+    general("DescribeClientQuotas", {"components": []}),
+    general("AlterClientQuotas", {"entries": [QUOTA]}),
     general("FindCoordinator", {"key": "old"}),
     general("JoinGroup", JOIN),
     *(general(name, lambda _, member: member, prepare=joined) for name in ("SyncGroup", "Heartbeat", "LeaveGroup")),

@@ -46,6 +46,7 @@ def every_ledger(verb, per_segment=2):
 
 MEASURES = Grows("it adds up the ledgers of every segment", 3)
 
+QUOTA = "--user a --producer-byte-rate 1MB"
 ACL = "--principal User:a --operation read --topic plain"
 
 COMMAND_ROWS = [
@@ -91,6 +92,9 @@ COMMAND_ROWS = [
     command("acl remove", f"{ACL} --force", prepare=lambda cluster, _: cluster.command("acl", "add", *ACL.split())),
     command("user set", "a", stdin="password\n"),
     command("user list"),
+    command("quota set", QUOTA),
+    command("quota list"),
+    command("quota delete", "--user a", prepare=lambda cluster, _: cluster.command("quota", "set", *QUOTA.split())),
     command("transaction list"),
     command(
         "user delete", "a --force", prepare=lambda cluster, _: cluster.command("user", "set", "a", stdin="secret\n")

@@ -37,6 +37,7 @@ DOCUMENTED = {
     "bookkeeper.administration.ledgers": "Ledgers",
     "bookkeeper.administration.cluster": "Cluster",
     "bookkeeper.administration.low_level": "LowLevel",
+    "bookkeeper.administration.quotas": "Quotas",
     "bookkeeper.client.placement.policy": "EnsemblePlacementPolicy",
     "bookkeeper.client.placement.resolver": "DNSToSwitchMapping",
     "bookkeeper.security.providers": "BookieAuthProvider ClientAuthProvider Peer",

@@ -117,7 +117,7 @@ def test_the_mark_of_a_waiting_ledger_is_cleared_after_its_deletion(examined):
         ledgers = await closed_ledgers(s, COUNT)
         await lose_b1(s, ledgers)
         client = await s.connect("d")
-        s.history.ledgers[ledgers[0].id].delete_started = True
+        s.ledger(ledgers[0]).delete_started = True
         await s.on("d", client.delete_ledger(ledgers[0].id))
         await asyncio.sleep(60)
         assert await marked(s) == [ledger.id for ledger in ledgers[1:]]

@@ -29,6 +29,7 @@ from .diagnosing import Diagnostics
 from .ledgers import Ledgers
 from .losses import Losses
 from .low_level import LowLevel
+from .quotas import Quotas
 from .rebalancing import Rebalancing
 from .repair import Repairs
 
@@ -115,6 +116,8 @@ class Admin(Diagnostics, Backups):
         """Lists, diagnoses and deletes ledgers without their passwords."""
         self.cluster = Cluster(context)
         """Identifies, creates and tests the cluster."""
+        self.quotas = Quotas(context)
+        """Limits the rates of Kafka clients."""
         self.low_level = LowLevel(context)
         """Edits cookies and other raw metadata, as Java's admin shell does."""
         self._close: Callable[[], Awaitable[None]] | None = None

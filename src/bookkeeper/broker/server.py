@@ -17,6 +17,7 @@ from ..topics.members import Endpoint
 from ..topics.transactions.following import NoticeFollower
 from .aborts import AbortWorker
 from .access.authorizer import Authorizer
+from .access.quotas import StoredQuotas
 from .access.sasl import StoredUsers, Users
 from .apis.acls import AclApis
 from .apis.consumer_groups import ConsumerGroupApis
@@ -24,6 +25,7 @@ from .apis.fetch import ConsumerApis
 from .apis.fetch_sessions import FetchSessions
 from .apis.groups import GroupApis
 from .apis.produce import ProducerApis
+from .apis.quotas import QuotaApis
 from .apis.topics import AdminApis
 from .apis.transactions import TransactionApis
 from .apis.users import UserApis
@@ -73,6 +75,7 @@ class Broker:
         self._gate = namespace.context.gate
         self._formats = namespace.context.formats
         self.authorizer = Authorizer(namespace, config)
+        self.quotas = StoredQuotas(namespace)
         self.cluster = Cluster(namespace, self._cluster_changed)
         self._membership = Membership(namespace, self.cluster, config, enforces_acls=self.authorizer.enabled)
         self.cache = TailCache(config.tail_cache_bytes)
@@ -91,7 +94,7 @@ class Broker:
         self.fetch_sessions = FetchSessions(runtime)
         consumers = ConsumerApis(shared, self.partitions, self.fetch_sessions, sending, self.traffic)
         self._stored_users = StoredUsers(namespace)
-        access = AclApis(self.authorizer), UserApis(self._stored_users)
+        access = AclApis(self.authorizer), UserApis(self._stored_users), QuotaApis(self.quotas)
         groups = GroupApis(shared, self.coordinators), ConsumerGroupApis(shared, self.coordinators)
         coordinated = *groups, TransactionApis(shared, self.coordinators, self.partitions)
         tasks = TaskScope(runtime, "broker")
@@ -151,6 +154,7 @@ class Broker:
         self.service.tasks.spawn(repeat("watching the ACLs", self.authorizer.follow, 0.01), name="ACLs")
         if self.service.users:
             self.service.tasks.spawn(repeat("watching the users", self._stored_users.follow, 0.01), name="users")
+        self.service.tasks.spawn(repeat("watching the quotas", self.quotas.follow, 0.01), name="quotas")
         self.service.tasks.spawn(repeat("following a restore", self._follow_restore, 1.0), name="restore")
         self.partitions.start()
         self._retention.start()

@@ -63,6 +63,7 @@ SUBJECTS = {
         "acl": CommandInfo("acls", "app", "Add, list and remove the ACLs that brokers enforce on Kafka clients."),
         "transaction": CommandInfo("transactions", "app", "List and abort Kafka's unfinished transactions."),
         "user": CommandInfo("users", "app", "Set, list and delete the passwords with which Kafka clients log in."),
+        "quota": CommandInfo("quotas", "app", "Set, list and delete limits on the rates of Kafka clients."),
     },
     "Servers": {
         "node": CommandInfo(

@@ -123,6 +123,10 @@ EXAMPLES: dict[str, dict[str, str]] = {
             "bookkeeper acl add --principal User:billing --operation Read --topic orders --group billing"
         ),
     },
+    "quota set": {
+        "Limit one user's producers": "bookkeeper quota set --user billing --producer-byte-rate 10MB",
+        "Limit each other user": "bookkeeper quota set --user '*' --producer-byte-rate 1MB --consumer-byte-rate 5MB",
+    },
     "acl list": {"List the ACLs of a topic": "bookkeeper acl list --topic orders"},
     "acl remove": {
         "Remove a user's ACLs for a topic": "bookkeeper acl remove --principal User:billing --topic orders",

@@ -25,6 +25,7 @@ from ..streams.restore_gate import RollForward
 if TYPE_CHECKING:  # loaded on first use, so that programs without topics start sooner
     from ..topics.access_admin import AclAdmin, UserAdmin
     from ..topics.group_admin import GroupAdmin
+    from ..topics.quota_admin import QuotaAdmin
     from ..topics.sweeping import ListSweeper
     from ..topics.topic_admin import TopicAdmin
     from ..topics.transactions.admin import TransactionAdmin
@@ -97,3 +98,10 @@ class Namespace(Streams):
         from ..topics.access_admin import UserAdmin
 
         return UserAdmin(self)
+
+    @cached_property
+    def quotas(self) -> QuotaAdmin:
+        """The limits on the rates of Kafka clients."""
+        from ..topics.quota_admin import QuotaAdmin
+
+        return QuotaAdmin(self)

@@ -19,7 +19,7 @@ from ..streams.formats.segment import Truncation, decode_segment
 from ..streams.ledgers import MARK
 
 _RECEIPT = re.compile(r"/\.receipts/(\d+)/(\d+)$")
-_STAMPED = re.compile(r"/\.(config(/streams/[^/]+)?|kafka/(acls|credentials))$|/<default>/subscribers/[^/]+$")
+_STAMPED = re.compile(r"/\.(config(/streams/[^/]+)?|kafka/(acls|credentials|quotas))$|/<default>/subscribers/[^/]+$")
 _TOKEN = re.compile(r"/\.sinks/[^/]+/staging/[^/]+/(\d+)$")
 
 

@@ -59,6 +59,7 @@ from .baseline import BASELINE_FORMAT, Baseline, SavedStream
 from .expiring import find_expiring
 from .ledgers import HeldLedgers, UnknownPassword
 from .lineages import Lineage, displace_older, find_lineages, was_deleted
+from .quotas import restore_quotas
 from .removal import LOCK_SECONDS, DeferredLedgers, remove_stream
 from .report import REPORT_FORMAT, Notes, RestoredStream, RollForwardReport
 from .settings import prepare_stream, restore_defaults
@@ -228,6 +229,8 @@ class _Attempt:
             await restore_acls(namespace, own, baseline, notes, grants=grants)
         with notes.unless_damaged(f"the users of {path}"):
             await restore_users(namespace, own, baseline, notes)
+        with notes.unless_damaged(f"the quotas of {path}"):
+            await restore_quotas(namespace, own, baseline, notes, trusted=grants)
         await RestoredSubscribers(namespace.context, lineages, self._starts, baseline).restore(own, notes)
         return await topics.restore(notes)
 

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from .admin import Admin, connect_admin
     from .client import BookKeeper, connect
-    from .kafka import AclAdmin, GroupAdmin, TransactionAdmin, UserAdmin
+    from .kafka import AclAdmin, GroupAdmin, QuotaAdmin, TransactionAdmin, UserAdmin
     from .ledger import LedgerAdvWriter, LedgerReader, LedgerWriter
     from .streams import Namespace, StagedSegment, Staging, StreamReader, StreamWriter, Subscriptions, open_namespace
     from .topics import TopicAdmin, TopicProducer
@@ -39,6 +39,7 @@ __all__ = [
     "LedgerReader",
     "LedgerWriter",
     "Namespace",
+    "QuotaAdmin",
     "StagedSegment",
     "Staging",
     "StreamReader",
@@ -56,7 +57,7 @@ __all__ = [
 _MODULES = {
     "admin": "Admin connect_admin",
     "client": "BookKeeper connect",
-    "kafka": "AclAdmin GroupAdmin TransactionAdmin UserAdmin",
+    "kafka": "AclAdmin GroupAdmin QuotaAdmin TransactionAdmin UserAdmin",
     "ledger": "LedgerAdvWriter LedgerReader LedgerWriter",
     "streams": "Namespace StagedSegment Staging StreamReader StreamWriter Subscriptions open_namespace",
     "topics": "TopicAdmin TopicProducer",

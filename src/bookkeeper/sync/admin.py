@@ -14,7 +14,7 @@ from ..runtime.loop_thread import LoopThread
 from ..security.profiles import ProfilePath
 from .blocking import Blocking, ClosedAtExit
 from .client import BookKeeper
-from .derived import AdminCalls, Bookies, Cluster, Ledgers, Losses, LowLevel, Rebalancing, Repairs
+from .derived import AdminCalls, Bookies, Cluster, Ledgers, Losses, LowLevel, Quotas, Rebalancing, Repairs
 
 
 def connect_admin(
@@ -70,6 +70,8 @@ class Admin(ClosedAtExit, AdminCalls):
         """Lists, diagnoses and deletes ledgers without their passwords."""
         self.cluster = Cluster(admin.cluster, thread)
         """Identifies, creates and tests the cluster."""
+        self.quotas = Quotas(admin.quotas, thread)
+        """Limits the rates of Kafka clients."""
         self.low_level = LowLevel(admin.low_level, thread)
         """Edits cookies and other raw metadata, as Java's admin shell does."""
 

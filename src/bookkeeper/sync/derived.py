@@ -9,6 +9,7 @@ from ..administration.cluster import Cluster as AsyncCluster
 from ..administration.ledgers import Ledgers as AsyncLedgers
 from ..administration.losses import Losses as AsyncLosses
 from ..administration.low_level import LowLevel as AsyncLowLevel
+from ..administration.quotas import Quotas as AsyncQuotas
 from ..administration.rebalancing import Rebalancing as AsyncRebalancing
 from ..administration.repair import Repairs as AsyncRepairs
 from .operations import Operations, blocking, iterating
@@ -91,6 +92,14 @@ class Cluster(Operations):
     create = blocking(AsyncCluster.create)
     upgrade = blocking(AsyncCluster.upgrade)
     test = blocking(AsyncCluster.test)
+
+
+class Quotas(Operations):
+    """The blocking equivalent of `Admin.quotas`. Each call also accepts `timeout`."""
+
+    list = blocking(AsyncQuotas.list)
+    set = blocking(AsyncQuotas.set)
+    delete = blocking(AsyncQuotas.delete)
 
 
 class LowLevel(Operations):

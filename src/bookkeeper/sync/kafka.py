@@ -2,6 +2,7 @@
 
 from .. import AclAdmin as AsyncAclAdmin
 from .. import GroupAdmin as AsyncGroupAdmin
+from .. import QuotaAdmin as AsyncQuotaAdmin
 from .. import TopicAdmin as AsyncTopicAdmin
 from .. import TopicProducer as AsyncTopicProducer
 from .. import TransactionAdmin as AsyncTransactionAdmin
@@ -66,3 +67,11 @@ class UserAdmin(Operations):
     set_password = blocking(AsyncUserAdmin.set_password)
     delete = blocking(AsyncUserAdmin.delete)
     ignored_at = blocking(AsyncUserAdmin.ignored_at)
+
+
+class QuotaAdmin(Operations):
+    """The blocking equivalent of `bookkeeper.QuotaAdmin`. Each call also accepts `timeout`."""
+
+    list = blocking(AsyncQuotaAdmin.list)
+    set = blocking(AsyncQuotaAdmin.set)
+    delete = blocking(AsyncQuotaAdmin.delete)

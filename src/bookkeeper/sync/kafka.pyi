@@ -4,7 +4,17 @@ import builtins
 from collections.abc import Iterable, Sequence
 from datetime import datetime
 
-from .. import GroupInfo, GroupSummary, OffloadedFiles, Produced, StoredUser, TopicInfo, TopicRecord, TransactionInfo
+from .. import (
+    ClientQuota,
+    GroupInfo,
+    GroupSummary,
+    OffloadedFiles,
+    Produced,
+    StoredUser,
+    TopicInfo,
+    TopicRecord,
+    TransactionInfo,
+)
 from ..client.arguments import Payload
 from ..streams.reading.starts import Start
 from ..streams.writing.arguments import HeadersArgument
@@ -143,4 +153,28 @@ class UserAdmin(Operations):
     def delete(self, name: str, *, timeout: float | None = None) -> None:
         """Delete a user. Its ACLs and its open connections remain. Raises `NotFoundError`."""
     def ignored_at(self, *, timeout: float | None = None) -> builtins.list[str]:
-        """Return the addresses of the running brokers that are too old to accept stored users."""
+        """Return an empty list, because every broker that can run beside this release accepts stored users."""
+
+class QuotaAdmin(Operations):
+    def list(self, *, timeout: float | None = None) -> builtins.list[ClientQuota]:
+        """Return the quotas by user and client id."""
+    def set(
+        self,
+        *,
+        user: str | None = None,
+        client_id: str | None = None,
+        producer_byte_rate: int | None = None,
+        consumer_byte_rate: int | None = None,
+        request_percentage: float | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        """Set limits for a user, a client id, or a user's client id. Its limits of other kinds stay."""
+    def delete(
+        self,
+        *,
+        user: str | None = None,
+        client_id: str | None = None,
+        kind: str | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        """Delete the limits that `set` stored with this user and client id, or only that of one kind."""

@@ -60,7 +60,7 @@ from ..streams.writing.ownership import LossCallback
 from .appends import Post, PostQueue
 from .blocking import Blocking, ClosedAtExit, Deadline, until_closed
 from .client import BookKeeper
-from .kafka import AclAdmin, GroupAdmin, TransactionAdmin, UserAdmin
+from .kafka import AclAdmin, GroupAdmin, QuotaAdmin, TransactionAdmin, UserAdmin
 from .operations import Start
 from .stream_calls import (
     NamespaceCalls,
@@ -140,6 +140,8 @@ class Namespace(ClosedAtExit, NamespaceCalls):
         """The ACLs that brokers enforce."""
         self.users = UserAdmin(namespace.users, thread)
         """The users that log in to brokers with a stored password."""
+        self.quotas = QuotaAdmin(namespace.quotas, thread)
+        """The limits on the rates of Kafka clients."""
 
     def __repr__(self) -> str:
         return repr(self._namespace)

@@ -44,7 +44,7 @@ ARBITRARY = {
     "error_message", "throttle_time_ms", "port", "cluster_id", "topic_id", "producer_id", "documentation", "log_dir",
 }  # fmt: skip
 IDENTIFIERS = "name", "topic", "partition_index", "partition", "index", "group_id", "member_id", "api_key", "key"
-IDENTIFIERS += "user", "mechanism"
+IDENTIFIERS += "user", "mechanism", "entity_type"
 
 
 class Difference(NamedTuple):
@@ -80,6 +80,8 @@ def _keyed(value):
     found = {}
     for at, each in enumerate(own):
         name = next((each[key] for key in IDENTIFIERS if key in each), at)
+        if "entity" in each:
+            name = ",".join(sorted(f"{part['entity_type']}={part['entity_name']}" for part in each["entity"]))
         found[f"{name}, repeated" if name in found else name] = each
     return found
 

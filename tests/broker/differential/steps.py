@@ -268,6 +268,34 @@ class Generator(random.Random):
 
     create_acls = delete_acls = describe_acls
 
+    def quota_entity(self):
+        """Each has a name with the run's prefix, because a server's defaults would affect the other runs."""
+        own, other = self.sample(["user", "client-id"], 2)
+        parts = [(self.mostly(own, "group", ""), self.choice(["@a", "@a", "@b"]))]
+        if self.random() < 0.5:
+            parts.append((other, self.mostly(self.choice(["@a", None]), "")))
+        return [{"entity_type": kind, "entity_name": name} for kind, name in parts]
+
+    def alter_client_quotas(self):
+        def operation():
+            key = self.choice(["producer_byte_rate", "consumer_byte_rate", "request_percentage"])
+            value = self.mostly(self.choice([1000, 5e9]), 0, -1, 1.5)
+            return {"key": self.mostly(key, "no_such_rate"), "value": value, "remove": self.random() < 0.2}
+
+        entries = [{"entity": self.mostly(self.quota_entity(), []), "ops": [operation()]}]
+        entries[0]["ops"] += [operation() for _ in range(self.mostly(0, 1))]
+        return {"entries": entries, "validate_only": self.random() < 0.1}, "change"
+
+    def describe_client_quotas(self):
+        own, *others = self.quota_entity()
+        components = [{"entity_type": own["entity_type"], "match_type": 0, "match": own["entity_name"]}]
+        for part in others:
+            name = part["entity_name"]
+            match_type = self.mostly(self.choice([1, 2]) if name is None else 0, 0, 1, 3)
+            kind = self.mostly(part["entity_type"], own["entity_type"], "ip")
+            components.append({"entity_type": kind, "match_type": match_type, "match": name})
+        return {"components": components, "strict": self.random() < 0.5}
+
     def describe_user_scram_credentials(self):
         return {"users": [{"name": self.choice(["@a", "@b"])} for _ in range(self.randint(1, 2))]}
 

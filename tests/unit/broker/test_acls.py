@@ -34,6 +34,8 @@ NEEDS = {
     **{api: ["alter_configs topic"] for api in ("AlterConfigs", "IncrementalAlterConfigs")},
     **{api: ["alter cluster"] for api in ("AlterPartitionReassignments", "CreateAcls", "DeleteAcls")},
     **{api: ["describe cluster"] for api in ("ListPartitionReassignments", "DescribeLogDirs", "DescribeAcls")},
+    "AlterClientQuotas": ["alter_configs cluster"],
+    "DescribeClientQuotas": ["describe_configs cluster"],
     "AlterUserScramCredentials": ["alter cluster"],
     "DescribeUserScramCredentials": ["describe cluster"],
     **{api: ["read group"] for api in ("JoinGroup", "SyncGroup", "Heartbeat", "LeaveGroup")},

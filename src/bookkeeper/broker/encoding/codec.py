@@ -11,10 +11,12 @@ from typing import Any, Final, final
 
 from librt.strings import (
     BytesWriter,
+    read_f64_be,
     read_i8,
     read_i16_be,
     read_i32_be,
     read_i64_be,
+    write_f64_be,
     write_i8,
     write_i16_be,
     write_i32_be,
@@ -35,6 +37,7 @@ BYTES: Final = 7
 RECORDS: Final = 8
 """Like `BYTES`, but encoded from a list of pieces, of which the large ones are not copied."""
 STRUCT: Final = 9
+FLOAT64: Final = 10
 
 MAX_ELEMENTS: Final = 100_000
 """Array elements and tagged fields in one request. Each takes far more memory than its bytes on the wire."""
@@ -138,6 +141,8 @@ class Decoder:
             return None if nullable and read_i8(self._data, self._skip(1)) < 0 else self.struct(field)
         if kind == UUID:
             return self._take(16)
+        if kind == FLOAT64:
+            return read_f64_be(self._data, self._skip(8))
         size = self._length(kind == STRING, nullable)
         if size < 0:
             return None
@@ -277,6 +282,8 @@ class Encoder:
                 self.struct(field, value)
         elif kind == UUID:
             out.write(value)
+        elif kind == FLOAT64:
+            write_f64_be(out, float(value))
         elif kind == RECORDS:
             self._records(value or [])
         elif value is None:

@@ -136,8 +136,10 @@ class Decision:
     """The changed ACLs, or user names with a mechanism, and whether each one exists after the change. For settings and
     truncations they are subscribers instead, each as its stream, its name and its position."""
     stamp: int = 0
-    """The write id of the record with `defaults` or `rows`: before the change in an intent and for a subscriber, and
-    else after it."""
+    """The write id of the record with `defaults`, `rows` or `quotas`: before the change in an intent and for a
+    subscriber, and else after it."""
+    quotas: list[tuple[str | None, str | None, str, float | None]] = field(default_factory=list)
+    """The changed client quotas, each as its user, client id, kind and limit. Release 0.7.0 ignores them."""
 
 
 @dataclass(frozen=True, slots=True)

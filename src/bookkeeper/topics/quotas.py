@@ -1,0 +1,163 @@
+"""Kafka's client quotas: how they are stored, and which one applies to a client (spec broker §8.2)."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from ..errors import InvalidArgumentError, StreamMetadataError
+from ..metadata.transactions import TreeTransaction, transact
+from ..record_format import RecordFormat, Style
+from ..streams.formats.label import Action, Decision
+from ..streams.operations import Streams
+from .errors import TopicError, TopicLimitError
+from .lists import Keyed, SharedList
+
+PRODUCER_BYTE_RATE = "producer_byte_rate"
+CONSUMER_BYTE_RATE = "consumer_byte_rate"
+REQUEST_PERCENTAGE = "request_percentage"
+KINDS = (PRODUCER_BYTE_RATE, CONSUMER_BYTE_RATE, REQUEST_PERCENTAGE)
+
+DEFAULT = "*"
+"""The name that stands for each user or client id without a quota of its own."""
+
+MAX_NAME = 1000
+MAX_BYTES = 500_000
+
+
+class InvalidQuotaError(TopicError, InvalidArgumentError):
+    """A quota's user, client id, kind or limit is invalid."""
+
+
+class QuotaKey(NamedTuple):
+    """Identifies a stored quota. It has a user, a client id or both."""
+
+    user: str | None
+    client_id: str | None
+    kind: str
+
+
+Limits = Mapping[QuotaKey, float]
+
+Changes = Mapping[QuotaKey, float | None]
+"""New limits. None removes a quota."""
+
+
+class Quota(NamedTuple):
+    """The quota that applies to a client."""
+
+    limit: float
+    key: tuple[str | None, str | None]
+    """The user and the client id of the clients that share the limit. None means any."""
+
+
+class Quotas:
+    """Finds the quota that applies to a client. Immutable."""
+
+    def __init__(self, limits: Limits) -> None:
+        self.limits = limits
+
+    def __bool__(self) -> bool:
+        return bool(self.limits)
+
+    def find(self, kind: str, user: str, client_id: str) -> Quota | None:
+        """Return the most specific quota of a kind. As in Kafka, the user decides first, and then the client id."""
+        for stored_user in (user, DEFAULT, None):
+            for stored_client_id in (client_id, DEFAULT, None):
+                limit = self.limits.get(QuotaKey(stored_user, stored_client_id, kind))
+                if limit is not None:
+                    shared_user = None if stored_user is None else user
+                    shared_client_id = None if stored_client_id is None else client_id
+                    return Quota(limit, (shared_user, shared_client_id))
+        return None
+
+
+def check_quota(key: QuotaKey, limit: float | None) -> None:
+    """Raise `InvalidQuotaError` unless this limit may be stored, or with None, unless such a quota could exist."""
+    if key.user is None and key.client_id is None:
+        raise InvalidQuotaError(f"a quota needs a user, a client id or both; {DEFAULT} names the default for either")
+    for name in (key.user, key.client_id):
+        if name is not None and not _is_valid_name(name):
+            raise InvalidQuotaError(f"a user or client id must be text of 1 to {MAX_NAME} characters")
+    if key.kind not in KINDS:
+        raise InvalidQuotaError(f"there is no quota {key.kind!r:.100}: use {', '.join(KINDS)}")
+    if limit is None:
+        return
+    is_number = isinstance(limit, int | float) and not isinstance(limit, bool)
+    if not is_number or not 0 < limit < math.inf:
+        raise InvalidQuotaError(f"{key.kind} must be a number above 0; to lift the limit, delete the quota")
+    if key.kind != REQUEST_PERCENTAGE and (limit != int(limit) or limit > 2**63):
+        raise InvalidQuotaError(f"{key.kind} must be a whole number of bytes per second, of at most 2^63")
+
+
+def _is_valid_name(name: object) -> bool:
+    if not isinstance(name, str) or not 0 < len(name) <= MAX_NAME:
+        return False
+    return name == name.encode(errors="replace").decode()  # a command line can contain bytes that are not UTF-8
+
+
+class _Stored(NamedTuple):
+    rows: list[tuple[str | None, str | None, str, float]]
+    """The fields of `QuotaKey`, and the limit."""
+
+
+_FORMAT = RecordFormat(
+    _Stored,
+    "quotas",
+    Style.COMPACT,
+    StreamMetadataError,
+    closed=True,
+    remedy="upgrade if a newer release wrote them, or delete that record and set them again",
+)
+
+
+class QuotaList(SharedList[Limits]):
+    """The quotas of a namespace. Calls raise `StreamMetadataError` and `MetadataError`."""
+
+    def __init__(self, namespace: Streams) -> None:
+        super().__init__(namespace, "quotas", {})
+
+    async def change(self, changes: Changes) -> None:
+        """Apply valid changes atomically, and store a receipt from which a restore repeats them.
+
+        Raises `TopicLimitError` and `StreamConflictError`.
+        """
+
+        async def apply(tx: TreeTransaction) -> None:
+            old = await self.read_in(tx)
+            merged = {**old.value, **changes}
+            await self.write_in(tx, old, {key: float(limit) for key, limit in merged.items() if limit is not None})
+
+        await self._namespace.context.gate.enter()  # or rolling forward could undo this change
+        await transact(self._tree, apply)
+        node, stored = await self.load()
+        if node is not None:
+            rows = [(*key, stored.value.get(key)) for key in changes]
+            await self._namespace.context.decisions.store(Decision(Action.SETTINGS, quotas=rows, stamp=node.write_id))
+
+    def _parse(self, data: bytes) -> Limits:
+        limits = {}
+        with _FORMAT.decoding(data, self.path) as stored:
+            for user, client_id, kind, limit in stored.rows:
+                key = QuotaKey(user, client_id, kind)
+                check_quota(key, limit)
+                limits[key] = limit
+        return limits
+
+    def _encode(self, value: Limits) -> bytes:
+        return _FORMAT.encode(_Stored([(*key, value[key]) for key in sorted(value, key=sort_order)]))
+
+    def _rows(self, value: Limits) -> Keyed:
+        return value
+
+    def _value(self, rows: Keyed) -> Limits:
+        return rows
+
+    def _check_size(self, value: Limits) -> None:
+        if len(self._encode(value)) > MAX_BYTES:
+            raise TopicLimitError(f"the quotas would exceed {MAX_BYTES:,} bytes: delete some, and use defaults instead")
+
+
+def sort_order(key: QuotaKey) -> tuple[str, str, str]:
+    return key.user or "", key.client_id or "", key.kind
