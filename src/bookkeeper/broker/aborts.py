@@ -14,7 +14,8 @@ from ..topics.groups import partition_of_group
 from ..topics.topic import OFFSETS_TOPIC
 from ..topics.transactions.aborts import NOTHING, Aborts, Span, stream_of
 from .groups.coordinator import Coordinators
-from .partitions.partition import Partitions, Shared
+from .partitions.registry import Partitions
+from .partitions.shared import Shared
 from .repeating import repeat
 
 CONCURRENT_PARTICIPANTS = 16

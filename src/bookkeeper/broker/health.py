@@ -24,7 +24,8 @@ from ..runtime.steps import one_by_one
 from ..topics.reports import BrokerReport, BrokerReports
 from ..types import BookieId
 from .groups.coordinator import Coordinators
-from .partitions.partition import Partitions, Shared
+from .partitions.registry import Partitions
+from .partitions.shared import Shared
 from .repeating import repeat
 
 log = logging.getLogger(__name__)

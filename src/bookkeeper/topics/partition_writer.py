@@ -21,6 +21,7 @@ from ..streams.policies.quorums import MinQuorums, min_quorums_in
 from ..streams.policies.writing import LARGEST_BODY, WritePolicy
 from ..streams.retention.policies import StreamPolicy
 from ..streams.stream import Confirm, Stream
+from ..streams.writing.accumulator import OpenSegment as OpenSegment
 from ..streams.writing.packing import EncodedEntry
 from ..streams.writing.writer import StreamWriter
 from .deletions import LOCK_SECONDS
@@ -115,12 +116,6 @@ class PartitionWriter(_OwnedLog):
     @property
     def last_txid(self) -> int:
         return self._core.queue.txids.last
-
-    @property
-    def open_segment(self) -> tuple[SegmentMetadata, int]:
-        """The segment that is being written, and its size. Valid while records are being encoded."""
-        segment = self._core.open_segment
-        return segment.metadata, segment.size
 
     def allow_batches(self, allowed: bool) -> None:
         """Choose whether later segments may hold producers' batches as they came."""

@@ -41,9 +41,7 @@ async def offsets_from(k, offset, **options):
 async def test_consumers_pass_a_gap_after_the_archive(k, tmp_path, monkeypatch, copied, segments, ends_in_gap):
     monkeypatch.setattr("bookkeeper.streams.segments.windows.SHORT", 8)
     warnings = []
-    monkeypatch.setattr(
-        logging.getLogger("bookkeeper.topics.partition_reader"), "warning", lambda *a: warnings.append(a)
-    )
+    monkeypatch.setattr(logging.getLogger("bookkeeper.topics.partition_log"), "warning", lambda *a: warnings.append(a))
     await fill(k, segments)
     await offload(k.ns, "t/0", tmp_path, range(1, copied + 1))
     await expire_like_0_7(k.ns, "t/0", segments + ends_in_gap)
@@ -114,7 +112,7 @@ async def test_every_broker_must_confirm_that_it_can_open_a_file(k, tmp_path):
     with pytest.raises(ArchiveError, match="no archive that an administrator has allowed"):
         await ask_brokers(k.ns.context, replace(copy, uri=str(tmp_path / "file")))
     await k.ns.maintain()
-    await k.register_old_broker("0.6.0")
+    await k.register_silent_broker()
     with pytest.raises(ArchiveError, match="broker 9 did not confirm"):
         await ask_brokers(k.ns.context, copy)
     await asyncio.sleep(1)

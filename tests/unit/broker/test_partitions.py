@@ -13,7 +13,7 @@ import pytest
 
 from bookkeeper import Compression, KeyedRecord, RetentionMode, RetentionPolicy, StreamPolicy, WritePolicy
 from bookkeeper.broker.errors import Code
-from bookkeeper.broker.partitions.log import Log
+from bookkeeper.broker.partitions.batch_reader import BatchReader
 from bookkeeper.streams.formats.keyed import Codec
 from bookkeeper.streams.retention.offloaded import Offloaded
 from bookkeeper.streams.settings import StreamSettings
@@ -492,12 +492,9 @@ async def test_refused_batches_cost_few_reads_of_the_settings_and_no_segment(k, 
 
 
 @simulated()
-async def test_large_records_are_stored_up_to_the_limit_that_all_brokers_can_read(k):
+async def test_large_records_are_stored_up_to_the_limit(k):
     await k.create(max_message_bytes=9_000_000)
-    largest, old = bytes(LARGEST_RECORD - 12), await k.register_old_broker()
-    assert await k.send(bytes(1 << 20)) == "MESSAGE_TOO_LARGE"
-    await old.release()
-    await asyncio.sleep(1)
+    largest = bytes(LARGEST_RECORD - 12)
     assert [await k.send(b"a", value, b"z") for value in (largest + b"x", largest)] == ["MESSAGE_TOO_LARGE", 0]
     await k.restart()
     native = [KeyedRecord.decode(record.payload).value async for record in await k.ns.open_reader("t/0", tail=False)]
@@ -582,13 +579,13 @@ async def test_partitions_and_coordinators_count_as_unwritable_while_their_write
 
 @simulated(tail_cache_bytes=500)
 async def test_a_fetch_reads_a_batch_that_left_the_cache_during_an_earlier_partitions_read(k, monkeypatch):
-    def evicting(*arguments, read=Log.read, **options):
+    def evicting(*arguments, read=BatchReader.read, **options):
         k.brokers.running["k1"].cache.put(object(), 0, 1, bytes(100))
         return read(*arguments, **options)
 
     await k.create(partitions=2)
     await k.send(b"a"), await k.send(b"b", partition=1)
-    monkeypatch.setattr(Log, "read", evicting)
+    monkeypatch.setattr(BatchReader, "read", evicting)
     wanted = [{"partition": n, "partition_max_bytes": 9999} for n in (0, 1)]
     [topic] = (await k.call("Fetch", topics=[{"topic": "t", "partitions": wanted}]))["responses"]
     assert [len(decode_batches(each["records"])) for each in topic["partitions"]] == [1, 1]

@@ -39,7 +39,8 @@ from ...topics.transactions.coordinator import TransactionCoordinator
 from ...topics.transactions.losses import load_log
 from ..errors import Code, KafkaError
 from ..partitions.outages import Outage
-from ..partitions.partition import UNWRITABLE_SECONDS, Shared
+from ..partitions.partition import UNWRITABLE_SECONDS
+from ..partitions.shared import Shared
 from ..repeating import repeat
 from .consumer_group import FIRST_EPOCH, ConsumerGroup
 from .group import Group
