@@ -465,8 +465,8 @@ def test_segment_label():
 def test_decision_label():
     decision = label.Decision(label.Action.TRUNCATION, committed=True, cut=label.Cut("b", "d", 5, 1))
     assert zlib.decompress(label.Label(label.Kind.RECEIPT, "/ns", [], [], decision=decision).encode()[3:]) == (
-        b'{"decision":{"action":"truncation","committed":true,"cut":["b","d",5,1],"defaults":null,"rows":[],"stamp":0,'
-        b'"streams":[],"topic":null},"kind":"receipt","ledgers":[],"namespace":"/ns","streams":[],"v":1}'
+        b'{"decision":{"action":"truncation","committed":true,"cut":["b","d",5,1],"defaults":null,"quotas":[],'
+        b'"rows":[],"stamp":0,"streams":[],"topic":null},"kind":"receipt","ledgers":[],"namespace":"/ns","streams":[],"v":1}'
     )
 
 

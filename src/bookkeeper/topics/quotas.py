@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from ..errors import InvalidArgumentError, StreamMetadataError
@@ -144,6 +144,9 @@ class QuotaList(SharedList[Limits]):
                 check_quota(key, limit)
                 limits[key] = limit
         return limits
+
+    def _encode_bucket(self, rows: Keyed) -> Sequence[bytes]:
+        return [self._encode(rows)]
 
     def _encode(self, value: Limits) -> bytes:
         return _FORMAT.encode(_Stored([(*key, value[key]) for key in sorted(value, key=sort_order)]))
