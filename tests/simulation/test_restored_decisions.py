@@ -421,10 +421,10 @@ async def test_changes_of_quotas_after_the_backup_are_repeated(site):
     await site.ns.quotas.set(user="stays", producer_byte_rate=2)
     await site.back_up()
     for rate in (3, 4):
-        await site.admin.quotas.set(user="changed", producer_byte_rate=rate, namespace="/ns")
-    await site.admin.quotas.delete(user="deleted", namespace="/ns")
+        await site.ns.quotas.set(user="changed", producer_byte_rate=rate)
+    await site.ns.quotas.delete(user="deleted")
     await site.ns.quotas.set(user="new", client_id="*", request_percentage=5)
-    expected = await site.admin.quotas.list(namespace="/ns")
+    expected = await site.ns.quotas.list()
     assert [(each.user, each.limit) for each in expected] == [("changed", 4), ("new", 5), ("stays", 2)]
     await site.restore()
     assert "changed the quotas of /ns" in str(await site.admin.roll_forward())

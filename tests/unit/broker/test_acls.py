@@ -100,6 +100,7 @@ def request_body(api, topic_id):
         "resources": [{"resource_type": 2, "resource_name": "t", "configs": [{"name": "flush.ms", "value": "7"}]}],
         "creations": [creation(acl("write topic", principal="User:other"))], "filters": [acls],
         "deletions": [{"name": "other", "mechanism": 1}], "users": [{"name": "other"}],
+        "entries": [{"entity": [{"entity_type": "user", "entity_name": "other"}], "ops": []}],
     }  # fmt: skip
 
 

@@ -52,7 +52,7 @@ async def describe(k, *components, strict=False):
     return [tuple(part["entity_name"] for part in each["entity"]) for each in response["entries"]]
 
 
-@simulated
+@simulated()
 async def test_every_broker_follows_the_quotas_also_after_a_restart(k):
     await k.brokers.start("k1")
     await k.brokers.start("k2")
@@ -77,7 +77,7 @@ async def test_every_broker_follows_the_quotas_also_after_a_restart(k):
         await k.ns.quotas.delete(user="alice")
 
 
-@simulated
+@simulated()
 async def test_filters_select_defaults_and_names(k):
     await k.brokers.start("k1")
     for user, client_id in ("*", None), ("alice", None), ("alice", "*"), (None, "app"):
@@ -90,7 +90,7 @@ async def test_filters_select_defaults_and_names(k):
     assert await describe(k, ("user", 0, "*")) == []
 
 
-@simulated
+@simulated()
 async def test_an_invalid_entry_changes_nothing_and_does_not_stop_the_others(k):
     await k.brokers.start("k1")
     invalid = [
@@ -111,7 +111,7 @@ async def test_an_invalid_entry_changes_nothing_and_does_not_stop_the_others(k):
     assert await k.ns.quotas.list() == [ClientQuota(None, "app", RATE, 7)]
 
 
-@simulated
+@simulated()
 async def test_invalid_arguments_and_too_many_quotas_are_refused(k, monkeypatch):
     for arguments in {"user": "a"}, {RATE: 1}, {"user": "", RATE: 1}, {"user": "a", RATE: 0}, {"user": "a", RATE: "1"}:
         with pytest.raises(InvalidQuotaError):
@@ -122,7 +122,7 @@ async def test_invalid_arguments_and_too_many_quotas_are_refused(k, monkeypatch)
         await k.ns.quotas.set(user="b", producer_byte_rate=1)
 
 
-@simulated
+@simulated()
 async def test_the_stored_bytes_are_pinned(k):
     limits = {QuotaKey("a", None, RATE): 1000.0, QuotaKey(None, "*", "request_percentage"): 0.5}
     data = b'{"v":1,"rows":[[null,"*","request_percentage",0.5],["a",null,"producer_byte_rate",1000.0]]}'

@@ -100,3 +100,11 @@ def test_ctrl_c_and_timeouts_cancel_the_work_and_wait_for_its_cleanup(error):
     finally:
         signal.signal(signal.SIGINT, handler)
         thread.stop()
+
+
+def test_admin_and_a_namespace_manage_the_same_quotas(namespace, bk):
+    with bookkeeper.sync.Admin(bk) as admin:
+        admin.quotas.set(user="a", producer_byte_rate=5, request_percentage=1, namespace=namespace.path)
+        admin.quotas.delete(user="a", kind="request_percentage", namespace=namespace.path)
+        expected = [bookkeeper.ClientQuota("a", None, "producer_byte_rate", 5)]
+        assert admin.quotas.list(namespace=namespace.path) == namespace.quotas.list() == expected
