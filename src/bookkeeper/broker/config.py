@@ -152,7 +152,7 @@ class BrokerConfiguration(BaseModel):
     queued_max_request_bytes: int = Field(64 * MIB, ge=1)
     """Memory for requests that are being received, and as much again for those being stored."""
     queued_max_response_bytes: int = Field(128 * MIB, ge=1)
-    """Memory for responses and read-ahead. Fetches wait while it is full."""
+    """Memory for responses and read-ahead. A quarter is reserved for consumers that have caught up."""
     fetch_max_bytes: int = Field(16 * MIB, ge=1024, le=MAX_INT)
     """The size limit of a Fetch response."""
     tail_cache_bytes: int = Field(64 * MIB, ge=0)

@@ -37,13 +37,14 @@ from .config import BrokerConfiguration, Listener, check_listeners
 from .errors import StartConflictError
 from .groups.coordinator import Coordinators
 from .health import Health
-from .memory import Pool, TailCache
+from .memory import RESERVED_SHARE, Pool, TailCache
 from .network.connection import Connection, Handler, Service
 from .network.messages import VERSIONS, snake_case
 from .partitions.cleaner import Cleaner
 from .partitions.registry import Partitions
 from .partitions.retention import Retention
 from .partitions.shared import Shared
+from .partitions.waiting import BLOCKED_SHARE
 from .principals import MappingRules
 from .repeating import repeat
 from .stats import Traffic
@@ -79,10 +80,21 @@ class Broker:
         self.cluster = Cluster(namespace, self._cluster_changed)
         self._membership = Membership(namespace, self.cluster, config, enforces_acls=self.authorizer.enabled)
         self.cache = TailCache(config.tail_cache_bytes)
-        producing, sending = Pool(config.queued_max_request_bytes), Pool(config.queued_max_response_bytes)
+        producing = Pool(config.queued_max_request_bytes, RESERVED_SHARE)
+        sending = Pool(config.queued_max_response_bytes, RESERVED_SHARE)
         self._notices = NoticeFollower(namespace)
-        ids, archives = ProducerIds(namespace), ArchiveCursors()
-        shared = Shared(runtime, namespace, config, self.cluster, ids, self.cache, archives, sending, self._notices)
+        shared = Shared(
+            runtime=runtime,
+            namespace=namespace,
+            config=config,
+            cluster=self.cluster,
+            producer_ids=ProducerIds(namespace),
+            cache=self.cache,
+            archives=ArchiveCursors(),
+            responses=sending,
+            blocked_batches=Pool(int(producing.limit * BLOCKED_SHARE)),
+            notices=self._notices,
+        )
         self.partitions = Partitions(shared)
         self._retention = Retention(shared, self.partitions)
         self.cleaner = Cleaner(shared, self.partitions)

@@ -3,6 +3,9 @@
 A fetch runs in rounds. Each takes what the tail cache has for every partition, reads the rest from the bookies
 concurrently, and adds the results in the request's order. If the response then lacks `min_bytes`, the fetch waits for
 a partition to change. As in Kafka, only the first batch of the response may exceed a size limit.
+
+The memory for responses has a reserve for consumers at the tail of a log, so they do not wait for those with a backlog
+(spec broker §7.2).
 """
 
 from __future__ import annotations
@@ -60,9 +63,14 @@ SHORTEST_WAIT = 0.001
 class PartitionFetch:
     """The progress of one partition in a Fetch request. It has either a `partition` or an `error`, or later both."""
 
-    __slots__ = ("batches", "error", "gap_start", "index", "offset", "partition", "read", "room", "topic_name")
+    __slots__ = (
+        "batches", "error", "gap_start", "index", "is_at_tail", "offset", "partition", "read", "room", "slot",
+        "topic_name",
+    )  # fmt: skip
 
-    def __init__(self, topic_name: str, wanted: wire.FetchPartition) -> None:
+    def __init__(self, topic_name: str, slot: Slot) -> None:
+        wanted = slot.wanted
+        self.slot = slot
         self.topic_name = topic_name
         self.index: int = wanted["partition"]
         self.offset: int = wanted["fetch_offset"]
@@ -71,6 +79,8 @@ class PartitionFetch:
         """The bytes that the partition may still add."""
         self.partition: Partition | None = None
         self.error: KafkaError | None = None
+        self.is_at_tail = False
+        """Whether the consumer has all records that its previous fetch found, and so waits only for newer ones."""
         self.batches: list[bytes] = []
         self.read: Batches | None = None
         """Batches from the bookies that are not yet in the response."""
@@ -104,7 +114,8 @@ class FetchCollector:
 
         self._min_bytes = request.body["min_bytes"]
         """Drops to 0 once the response should not wait for more, because available records did not fit."""
-        self._room = max(min(request.body["max_bytes"], shared.config.fetch_max_bytes), 1)
+        connection_limit = max(request.max_response_bytes, self._min_bytes)
+        self._room = max(min(request.body["max_bytes"], shared.config.fetch_max_bytes, connection_limit), 1)
         """The bytes that the response may still add."""
         self._size = 0
         """The bytes in the response."""
@@ -140,8 +151,6 @@ class FetchCollector:
                     # half the time, because kafka-go does not pass a gap after its deadline.
                     self._expire_in((deadline - self._now()) / 2)
                     may_shorten_wait = False
-                if not self._pool.free:
-                    self._pool.notify(wake.set)
                 await wake.wait()
             in_gaps = self._fetches_in_gaps()
             if in_gaps:
@@ -217,7 +226,7 @@ class FetchCollector:
     def _open(self, slot: Slot) -> PartitionFetch:
         """Look up a requested partition, and check that the client may read it here."""
         name = slot.topic if isinstance(slot.topic, str) else self._cluster.names.get(slot.topic.hex())
-        fetch = PartitionFetch(name or "", slot.wanted)
+        fetch = PartitionFetch(name or "", slot)
         try:
             if name is None:
                 raise KafkaError(Code.UNKNOWN_TOPIC_ID)
@@ -254,7 +263,11 @@ class FetchCollector:
             self._fail(fetch, partition.stopped)
             return False
         records = partition.log
-        if fetch.offset == records.end or not records.loaded:
+        if not records.loaded:
+            return False
+        end = self._readable_end(partition)
+        self._check_if_at_tail(fetch, end)
+        if fetch.offset == records.end:
             return False
         if fetch.offset < records.start:
             self._fail_as_deleted(fetch, partition)
@@ -262,7 +275,6 @@ class FetchCollector:
         if fetch.offset > records.end:
             return True  # to check whether the offset is out of range
 
-        end = self._readable_end(partition)
         while fetch.offset < end:
             limit = self._limit(fetch)
             if limit <= 0:
@@ -285,6 +297,16 @@ class FetchCollector:
             if self._cached_batches == MAX_CACHED_BATCHES:
                 self._room = 0
         return False
+
+    def _check_if_at_tail(self, fetch: PartitionFetch, end: int) -> None:
+        """Note whether a consumer has reached the end of the log as it was last seen, and remember the current end."""
+        previous_end = fetch.slot.known_end
+        if previous_end is None:
+            previous_end = end
+        requested_offset = fetch.slot.wanted["fetch_offset"]
+        if requested_offset >= previous_end:
+            fetch.is_at_tail = True
+        fetch.slot.known_end = end
 
     def _cached_batch(self, partition: Partition, offset: int) -> tuple[bytes, int] | None:
         """Return the cached batch at an offset and the offset after it, if this consumer may get it unchanged."""
@@ -389,9 +411,13 @@ class FetchCollector:
         return partition.stable.offset if self._read_committed else partition.log.end
 
     def _limit(self, fetch: PartitionFetch) -> int:
-        """Return how many bytes a partition may add to the response, by the client's limits and the free memory."""
-        free = self._pool.free
+        """Return how many bytes a partition may add to the response, by the client's limits and the free memory.
+
+        If no memory is free, the fetch is woken when some is.
+        """
+        free = self._pool.free_with_reserve if fetch.is_at_tail else self._pool.free
         if not free:
+            self._pool.notify(self._session.wake.set, may_use_reserve=fetch.is_at_tail)
             return 0
         memory_share = (free - self._size) // 2  # so the response gets half of what was free, in case its client stalls
         if not self._size:

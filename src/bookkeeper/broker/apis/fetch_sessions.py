@@ -35,12 +35,14 @@ REVIEW_SECONDS = 30.0
 class Slot:
     """One partition of a session. It is either among the session's changed slots, or watches its partition."""
 
-    __slots__ = ("_session", "_watched", "result", "topic", "wanted")
+    __slots__ = ("_session", "_watched", "known_end", "result", "topic", "wanted")
 
     def __init__(self, session: Session, topic: str | bytes, wanted: wire.FetchPartition) -> None:
         self.topic, self.wanted = topic, wanted
         self.result: Message = {}
         """What the client was last told, without records."""
+        self.known_end: int | None = None
+        """The end of the log when a fetch of this consumer last examined it."""
         self._session = session
         self._watched: Partition | None = None
 

@@ -83,10 +83,10 @@ class ProducerApis:
         return partial(self._finish_steps, steps) if next(steps, False) else None
 
     async def _finish_steps(self, steps: Iterator[bool]) -> None:
-        await self._pool.until_free()
+        await self._pool.until_free(may_use_reserve=True)
         for _ in steps:
             await asyncio.sleep(0)
-            await self._pool.until_free()
+            await self._pool.until_free(may_use_reserve=True)
 
     def _steps(self, produce: _Produce) -> Iterator[bool]:
         for number, topic in enumerate(produce.body["topic_data"], 1):

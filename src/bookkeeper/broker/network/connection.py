@@ -35,6 +35,7 @@ from ..principals import ANONYMOUS, MappingRules, subject_name
 from .messages import KEYS, VERSIONS, Api, Message, Request, find_api
 from .pacing import run_paced
 from .refresh import ForcedRefresh
+from .response_limit import ResponseLimit
 
 log = logging.getLogger(__name__)
 
@@ -51,7 +52,7 @@ STALL_SECONDS = 30.0
 """The timeout for authentication, and for a request or response transfer that makes no progress."""
 
 HOLD_SECONDS = 5.0
-"""The timeout for transferring a request or response while its memory pool is exhausted."""
+"""While a memory pool is exhausted: the timeout for receiving a request, and for a response that makes no progress."""
 
 _HEADER = Struct(">ihh4s")
 """Size of the rest, API key, version and correlation id."""
@@ -143,6 +144,8 @@ class Connection(asyncio.Protocol):
         """The bytes of the next request that are charged to the `receiving` pool."""
         self._unsent = 0
         """The bytes of unsent responses that are charged to the `sending` pool."""
+        self._unsent_since = 0.0
+        self._response_limit = ResponseLimit(service.config.fetch_max_bytes)
         self._pending: deque[_Pending] = deque()
         self._blocking: asyncio.Task[None] | None = None
         self._queries = 0
@@ -258,14 +261,15 @@ class Connection(asyncio.Protocol):
         service, sizes = self._service, (self._received, self._transport.get_write_buffer_size())
         self._progress = self._progress if sizes == self._progress[0] else (sizes, now)
         sending, receiving = sizes[1] > 0, self._reading and 0 < self._buffered < self._needed
-        pressed = (self._unsent and not service.sending.free) or (
-            receiving and self._reserved and not service.receiving.free
-        )
+        idle_seconds = now - self._progress[1]
+        blocks_responses = self._unsent and not service.sending.free and idle_seconds > HOLD_SECONDS
+        holds_request = receiving and self._reserved and not service.receiving.free
+        blocks_requests = holds_request and now - self._active_at > HOLD_SECONDS
         if not (self._established and self._authenticated):
             if now - self._opened_at > STALL_SECONDS:
                 self._abort("authentication", "it did not authenticate in time")
         elif sending or receiving:
-            if now - self._progress[1] > STALL_SECONDS or (pressed and now - self._active_at > HOLD_SECONDS):
+            if idle_seconds > STALL_SECONDS or blocks_responses or blocks_requests:
                 self._abort("stalled", f"it is too slow in {'reading responses' if sending else 'sending a request'}")
         elif not self._pending and (now - self._active_at) * 1000 > service.config.connections_max_idle_ms:
             self.close()
@@ -349,8 +353,10 @@ class Connection(asyncio.Protocol):
         if self._buffered < total:
             return False
         if key == _PRODUCE and not service.producing.free:
-            service.producing.notify(self._process)
-            return False
+            may_use_reserve = not self._pending  # so a producer whose partitions are stuck cannot fill it
+            if not (may_use_reserve and service.producing.free_with_reserve):
+                service.producing.notify(self._process, may_use_reserve=may_use_reserve)
+                return False
         data, start = self._contiguous(total), self._at
         decoded = self._decoded or self._decode(key, version, data, start + _HEADER.size, start + total)
         if decoded is None:
@@ -428,7 +434,8 @@ class Connection(asyncio.Protocol):
             raise CloseConnection(f"it sent {api.name} without authenticating: configure SASL in the client")
         self._pending.append(pending := _Pending(api, correlation_id, now))
         outdated = self._refresh.refuses(api.name, body, now, self._service.failed_over_at)
-        fields = body, version, client_id, self._host, self._listener.name, self._access, self._opened_at, outdated
+        limit, listener = self._response_limit.max_bytes, self._listener.name
+        fields = body, version, client_id, self._host, listener, self._access, self._opened_at, limit, outdated
         request: Request[Any] = tuple.__new__(Request, fields)  # much faster than calling the class
         reply = partial(self._reply, pending)
         if key == _PRODUCE:
@@ -565,17 +572,22 @@ class Connection(asyncio.Protocol):
             return
         if pieces:
             transport.writelines(pieces)
+            size = sum(map(len, pieces))
             if not self._writable:
-                self._unsent += (size := sum(map(len, pieces)))
+                self._unsent += size
                 self._service.sending.take(size)
+            elif size > SMALL_REQUEST:
+                self._response_limit.note_sent(size, 0.0)
         if self._closing and not self._pending:
             transport.close()
 
     def pause_writing(self) -> None:
         self._writable = False
+        self._unsent_since = self._service.runtime.now()
 
     def resume_writing(self) -> None:
         self._writable = True
+        self._response_limit.note_sent(self._unsent, self._service.runtime.now() - self._unsent_since)
         self._service.sending.release(self._unsent)
         self._unsent = 0
         self._soon(self._process)

@@ -134,6 +134,8 @@ class Request(NamedTuple, Generic[Body]):
     access: Access
     connected_at: float
     """When the request's connection was opened."""
+    max_response_bytes: int
+    """The size that a Fetch response on this connection should not exceed."""
     outdated: bool = False
     """Whether its client must refresh its metadata before it produces."""
 

@@ -27,5 +27,7 @@ class Shared:
     cache: TailCache
     archives: ArchiveCursors
     responses: Pool
+    blocked_batches: Pool
+    """The part of the memory for batches that partitions may hold while they cannot be written."""
     notices: NoticeFollower
     turns: Turns = field(default_factory=Turns)

@@ -51,7 +51,7 @@ class WriterManager:
         self._shared = shared
         self._partition = partition
         self._log = partition.log
-        self._waiting = WaitingBatches(partition.log.name)
+        self._waiting = WaitingBatches(shared.runtime, partition.log.name, shared.blocked_batches)
         self._batches_arrived = asyncio.Event()
         self._reconfigured = asyncio.Event()
         self._is_opening_early = False
@@ -81,7 +81,9 @@ class WriterManager:
             self._wait(batch, done)  # for the stream's settings, which may have changed
 
     def _wait(self, batch: ProducedBatch, done: Outcome) -> None:
-        self._waiting.add(batch, done)
+        is_queued = self._waiting.add(batch, done)
+        if not is_queued:
+            self._is_opening_early = True  # for the batch's retry, which would be refused again without a writer
         self._partition.writer_wanted.set()
         self._batches_arrived.set()
 
@@ -307,6 +309,7 @@ class WriterManager:
                 appender.append(batch, done, transaction_number)
             else:
                 done(refusal)
+        self._waiting.note_progress()
         return True
 
     def _open_transaction_of(self, batch: ProducedBatch, transactions: _Transactions) -> int:
