@@ -143,4 +143,4 @@ class UserAdmin(Operations):
     def delete(self, name: str, *, timeout: float | None = None) -> None:
         """Delete a user. Its ACLs and its open connections remain. Raises `NotFoundError`."""
     def ignored_at(self, *, timeout: float | None = None) -> builtins.list[str]:
-        """Return the addresses of the running brokers that are too old to accept stored users."""
+        """Return an empty list, because every broker that can run beside this release accepts stored users."""
