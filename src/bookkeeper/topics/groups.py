@@ -39,6 +39,8 @@ FIRST, LAST = 1, 2
 
 READ_ATTEMPTS = 5
 
+_SNAPSHOT_START = b'{"snapshot":['
+
 Change = dict[str, Any]
 TopicPartition = tuple[str, int]
 
@@ -103,6 +105,8 @@ class StoredGroup:
     """The offsets of transactions whose outcome is not yet applied, oldest first, and whether each had an epoch."""
     consumers: dict[str, Consumer] | None = None
     """With the consumer protocol: the members by id, of which `members` is a summary. `protocol` is the assignor."""
+    creator: str = ""
+    """The principal whose request created the group. Empty if that is unknown."""
 
     @property
     def group_protocol(self) -> str:
@@ -164,26 +168,27 @@ def end_change(group_id: str, key: TransactionKey, *, committed: bool) -> Change
     return {"g": group_id, "end": key, "committed": committed}
 
 
-def snapshot_change(groups: Mapping[str, StoredGroup]) -> Change:
-    return {
-        "snapshot": [
-            generation_change(name, g, g.consumers)
-            | commit_change(name, g.offsets, g.with_epoch)
-            | pending_change(name, g.pending)
-            for name, g in groups.items()
-        ]
-    }
+def group_change(group_id: str, group: StoredGroup) -> Change:
+    """Return the change that creates a group with its whole state, for a snapshot."""
+    change = generation_change(group_id, group, group.consumers)
+    change |= commit_change(group_id, group.offsets, group.with_epoch)
+    change |= pending_change(group_id, group.pending)
+    if group.creator:
+        change["creator"] = group.creator
+    return change
 
 
 def apply_change(groups: dict[str, StoredGroup], change: Change) -> None:
     if "snapshot" in change:
         groups.clear()
-        for each in change["snapshot"]:
+    if "snapshot" in change or "groups" in change:
+        for each in change.get("snapshot") or change.get("groups", ()):
             apply_change(groups, each)
         return
     if "transactions" in change or ("end" in change and change["g"] not in groups):
         return
     group = groups.setdefault(change["g"], StoredGroup())
+    group.creator = change.get("creator", group.creator)
     if "state" in change:
         group.protocol_type, group.protocol, group.generation, group.time_ms, members = change["state"]
         if "consumers" in change:
@@ -247,23 +252,70 @@ def apply_transactions(transactions: dict[str, Transaction], change: Change) -> 
 
 def encode_ids(transactions: Sequence[Transaction]) -> bytes:
     """Encode at least one transactional id as a line of a snapshot."""
-    return json.dumps(transactions, separators=(",", ":")).encode()[1:-1]
+    return _json(transactions)[1:-1]
 
 
-def encode_change(change: Change, ids: Sequence[bytes] = ()) -> list[bytes]:
-    """Encode a change to consumer groups as one or more records of the offsets topic.
+def encode_change(change: Change) -> list[bytes]:
+    """Encode a change to consumer groups as one or more records of the offsets topic."""
+    records = _Records(CONSUMERS_FORMAT if "consumers" in change else FORMAT)
+    records.write(_json(change))
+    return records.finish()
 
-    The lines `ids` become its `transactions`. The result is still one JSON object, but can be parsed in steps.
+
+class SnapshotEncoder:
+    """Encodes a snapshot in steps, as one JSON object whose white space lets a reader parse it in steps too.
+
+    A tab follows each step's groups, and a line feed each step's transactional ids. JSON escapes both within strings.
     """
-    data = json.dumps(change, separators=(",", ":")).encode()
-    if ids:
-        data = b'%s,"transactions":[\n%s\n]}' % (data[:-1], b",\n".join(ids))
-    version = CONSUMERS_FORMAT if any("consumers" in each for each in change.get("snapshot", [change])) else FORMAT
-    starts = range(0, len(data), RECORD_BYTES)
-    return [
-        bytes((version, FIRST * (start == 0) | LAST * (start == starts[-1]))) + data[start : start + RECORD_BYTES]
-        for start in starts
-    ]
+
+    def __init__(self) -> None:
+        self._records = _Records(CONSUMERS_FORMAT)
+        self._records.write(_SNAPSHOT_START + b"\t")
+        self._separator = b""
+
+    def add(self, changes: Sequence[Change]) -> None:
+        """Add changes to groups, which a reader applies in order."""
+        if changes:
+            self._records.write(self._separator + _json(changes)[1:-1] + b"\t")
+            self._separator = b","
+
+    def finish(self, other_keys: Change, ids: Sequence[bytes]) -> list[bytes]:
+        """Return the snapshot's records. `ids` has results of `encode_ids`."""
+        self._records.write(b"]")
+        if other_keys:
+            self._records.write(b"," + _json(other_keys)[1:-1])
+        if ids:
+            self._records.write(b',"transactions":[\n%s\n]' % b",\n".join(ids))
+        self._records.write(b"}")
+        return self._records.finish()
+
+
+class _Records:
+    """Splits one encoded change into records while it is written."""
+
+    def __init__(self, version: int) -> None:
+        self._version = version
+        self._records: list[bytes] = []
+        self._rest = bytearray()
+
+    def write(self, data: bytes) -> None:
+        self._rest += data
+        while len(self._rest) > RECORD_BYTES:
+            self._take_record(flags=0)
+
+    def finish(self) -> list[bytes]:
+        self._take_record(flags=LAST)
+        return self._records
+
+    def _take_record(self, flags: int) -> None:
+        if not self._records:
+            flags |= FIRST
+        self._records.append(bytes((self._version, flags)) + self._rest[:RECORD_BYTES])
+        del self._rest[:RECORD_BYTES]
+
+
+def _json(value: object) -> bytes:
+    return json.dumps(value, separators=(",", ":")).encode()
 
 
 class Replayed(NamedTuple):
@@ -298,10 +350,11 @@ async def read_changes(
 ) -> tuple[int, int | None]:
     """Call `apply` for each whole change. Return the bytes read, and the number of the first segment.
 
-    With `with_ids`, a snapshot's lines of transactional ids follow it as further changes.
+    A snapshot's groups follow it as further changes with the key `groups`, and with `with_ids` so do its
+    transactional ids.
     Raises `StreamStateError` if records are lost that no later snapshot replaces.
     """
-    parts: list[bytes] | None = None
+    parts: bytearray | None = None
     size, first_segment, expected, snapshot = 0, None, 0, DLSN(0, 0, 0)
     async for record in reader:
         size, first_segment = size + len(record.payload), first_segment or record.segment
@@ -310,11 +363,11 @@ async def read_changes(
             version, flags = record.payload[:2]
             if version not in (FORMAT, CONSUMERS_FORMAT):
                 raise ValueError(f"format {version} needs a newer release")
-            parts = [] if flags & FIRST else parts
+            parts = bytearray() if flags & FIRST else parts
             if parts is not None:
-                parts.append(record.payload[2:])
+                parts += record.payload[2:]
                 if flags & LAST:
-                    change = await _apply_lines(b"".join(parts), apply, with_ids)
+                    change = await _apply_in_steps(parts, apply, with_ids)
                     parts, snapshot = None, record.position if "snapshot" in change else snapshot
         except (ValueError, KeyError, TypeError) as error:
             raise StreamMetadataError(f"cannot read record {record.sequence_id} of {stream}: {error}") from None
@@ -323,11 +376,19 @@ async def read_changes(
     return size, first_segment
 
 
-async def _apply_lines(data: bytes, apply: Callable[[Change], None], with_ids: bool) -> Change:
-    """Apply an encoded change, and return its first line."""
-    first = (lines := io.BytesIO(data)).readline()
+async def _apply_in_steps(data: bytearray, apply: Callable[[Change], None], with_ids: bool) -> Change:
+    """Apply an encoded change. Return it without the parts of a snapshot that were applied in later steps."""
+    last_tab = data.rfind(b"\t")
+    lines = io.BytesIO(_SNAPSHOT_START + data[last_tab + 1 :] if last_tab >= 0 else data)
+    first = lines.readline()
     change: Change = json.loads(first + b"]}" if first.endswith(b"\n") else first)
     apply(change)
+    tab = data.find(b"\t")
+    while tab < last_tab:
+        next_tab = data.index(b"\t", tab + 1)
+        apply({"groups": json.loads(b"[%s]" % data[tab + 1 : next_tab].lstrip(b","))})
+        tab = next_tab
+        await asyncio.sleep(0)
     while with_ids and (line := lines.readline()).endswith(b"\n"):
         apply({"transactions": json.loads(b"[%s]" % line.rstrip(b",\n"))})
         await asyncio.sleep(0)

@@ -9,6 +9,7 @@ from typing import Any
 
 from ...errors import BookKeeperError
 from ...runtime.shielding import shielded
+from ...runtime.steps import one_by_one
 from ...streams.formats.transactions import Participant, TransactionKey
 from ...topics.acls import Operation, ResourceType
 from ...topics.group_members import Partition
@@ -162,7 +163,8 @@ class GroupApis:
         coordinator = await self._coordinators.of(body["group_id"])
         if body["group_instance_id"] is not None and not body["member_id"]:
             await coordinator.confirm()  # a later coordinator would fence the id that this one issues
-        response = coordinator.classic_group(body["group_id"], create=not body["member_id"]).join(request)
+        creator = None if body["member_id"] else request.access.principal
+        response = coordinator.classic_group(body["group_id"], creator=creator).join(request)
         if body["group_instance_id"] is not None:
             await coordinator.durable()  # its new id
         return response if isinstance(response, dict) else await response
@@ -265,7 +267,7 @@ class GroupApis:
         if generation >= 0 and not coordinator.exists(group_id):
             known = request.version >= _FIRST_COMMIT_VERSION_WITH_NOT_FOUND
             raise KafkaError(Code.GROUP_ID_NOT_FOUND if known else Code.ILLEGAL_GENERATION)
-        group = coordinator.group(group_id, create=generation < 0)
+        group = coordinator.group(group_id, creator=request.access.principal if generation < 0 else None)
         offsets, with_epoch, refused = self._valid_offsets(wanted, coordinator.now_ms())
         group.check_commit(body["member_id"], body["group_instance_id"], generation, _partitions(offsets))
         codes |= refused
@@ -288,7 +290,7 @@ class GroupApis:
             raise
         if body["generation_id"] >= 0 and not coordinator.exists(group_id):
             raise KafkaError(Code.ILLEGAL_GENERATION)
-        group = coordinator.group(group_id, create=body["generation_id"] < 0)
+        group = coordinator.group(group_id, creator=request.access.principal if body["generation_id"] < 0 else None)
         offsets, with_epoch, refused = self._valid_offsets(wanted, coordinator.now_ms())
         group.check_transaction(
             body["member_id"], body["group_instance_id"], body["generation_id"], _partitions(offsets)
@@ -413,13 +415,17 @@ class GroupApis:
                 await coordinator.loaded()
             except KafkaError:
                 raise KafkaError(Code.COORDINATOR_LOAD_IN_PROGRESS) from None
-            for name in filter(coordinator.exists, coordinator.stored | coordinator.groups):
+            async for name in one_by_one(coordinator.stored | coordinator.groups):
+                if not coordinator.exists(name):
+                    continue  # it was deleted during the listing
                 if not (sees_all or request.access.allows(Operation.DESCRIBE, GROUP, name)):
                     continue
                 group = coordinator.group(name)
                 kind = "classic" if isinstance(group, Group) else "consumer"
                 if (not states or group.state.lower() in states) and (not types or kind in types):
                     found.append({"group_id": name, "group_type": kind, **_summary(group)})
+            if not coordinator.is_loaded:  # the listing may be incomplete
+                raise KafkaError(Code.COORDINATOR_LOAD_IN_PROGRESS)
         return {"groups": found}
 
     async def describe_groups(self, request: Request[wire.DescribeGroupsRequest]) -> Message:
