@@ -36,6 +36,7 @@ from .cluster.membership import Membership
 from .cluster.producer_ids import ProducerIds
 from .cluster.view import Cluster
 from .config import BrokerConfiguration, Listener, check_listeners
+from .disk_space import CHECK_SECONDS, DiskSpace
 from .errors import StartConflictError
 from .groups.coordinator import Coordinators
 from .health import Health
@@ -105,7 +106,8 @@ class Broker:
         self._health = Health(shared, self.partitions, self.coordinators)
         self._aborts = AbortWorker(shared, self.partitions, self.coordinators)
         self.traffic = Traffic()
-        producers = ProducerApis(shared, self.partitions, producing, self.traffic)
+        self._disks = DiskSpace(namespace.client, lambda: producing.used, lambda: len(self.cluster.brokers))
+        producers = ProducerApis(shared, self.partitions, producing, self.traffic, self._disks)
         self.fetch_sessions = FetchSessions(runtime)
         fetches = FetchApi(shared, self.partitions, self.fetch_sessions, self.traffic)
         logs = OffsetApis(shared, self.partitions), StorageApis(shared, self.partitions)
@@ -171,6 +173,7 @@ class Broker:
         if self.service.users:
             self.service.tasks.spawn(repeat("watching the users", self._stored_users.follow, 0.01), name="users")
         self.service.tasks.spawn(repeat("watching the quotas", self.quotas.follow, 0.01), name="quotas")
+        self.service.tasks.spawn(repeat("checking the disks", self._disks.check, CHECK_SECONDS), name="disks")
         self.service.tasks.spawn(repeat("following a restore", self._follow_restore, 1.0), name="restore")
         self.partitions.start()
         self._retention.start()

@@ -179,13 +179,14 @@ class ForceLedgerRequest(V3Request):
 
 TOTAL_CAPACITY = 1
 FREE_SPACE = 2
+HEADROOM = 1 << 28
 FULLEST_DISK = 1 << 29
 WALL_CLOCK = 1 << 30
 
 
 @dataclass(slots=True)
 class GetBookieInfoRequest(V3Request):
-    """`requested` is a mask of `TOTAL_CAPACITY`, `FREE_SPACE`, `FULLEST_DISK` and `WALL_CLOCK`."""
+    """`requested` is a mask of `TOTAL_CAPACITY`, `FREE_SPACE`, `FULLEST_DISK` and `WALL_CLOCK`, or just `HEADROOM`."""
 
     requested: int
 

@@ -6,6 +6,7 @@ import pytest
 
 from bookkeeper.broker.errors import Code
 from bookkeeper.errors import BookKeeperError
+from bookkeeper.topics.reports import BrokerReports
 from bookkeeper.topics.usage import stream_usage
 from tests.simulator.faults.disks import FULL, ONLY_RESERVE, leave_free
 from tests.simulator.workloads.broker.client import KafkaRecord
@@ -121,3 +122,47 @@ async def test_sizes_are_lower_bounds_while_the_bookies_are_down(k):
         k.sim.cut("client", name)
     usage = await stream_usage(k.ns, "t/0")
     assert (usage.total // 1000, usage.exact) == (10, False)
+
+
+ALMOST_FULL = 0.0501
+
+
+async def produce(k, topic, size):
+    response = await k.client.produce(topic, 0, batch_of(bytes(size)))
+    return Code(response["error_code"]), response.get("error_message")
+
+
+async def grow(k, seconds):
+    """Send 500 kB to `t` and a few bytes to `small` each second. Return the last result for `t`."""
+    for _ in range(seconds):
+        large, small = await produce(k, "t", 500_000), await produce(k, "small", 10)
+        assert small[0] is Code.NONE
+        await asyncio.sleep(1)
+    return large
+
+
+@simulated()
+async def test_the_fastest_topic_stops_first_and_resumes_when_there_is_space(k):
+    await k.create(), await k.create("small")
+    assert (await grow(k, 3))[0] is Code.NONE
+    await fill(k, ALMOST_FULL)
+    code, message = await grow(k, 30)
+    assert code is Code.KAFKA_STORAGE_ERROR
+    assert "almost full, and topic t grows too fast" in message
+    stored = len(await k.values())
+    await grow(k, 5)
+    assert len(await k.values()) == stored
+    assert await k.commit(1) is Code.NONE
+    (report,) = await BrokerReports(k.ns).read()
+    assert report.reasons == {"t/0": message}
+
+    await fill(k, 0.5)
+    assert (await grow(k, 1))[0] is Code.NONE
+
+
+@pytest.mark.parametrize(("names", "code"), [(["b1"], Code.NONE), (["b1", "b2"], Code.KAFKA_STORAGE_ERROR)])
+@simulated()
+async def test_no_topic_is_refused_while_two_machines_have_room(k, names, code):
+    await k.create(), await k.create("small")
+    await fill(k, ALMOST_FULL, names)
+    assert (await grow(k, 15))[0] is code

@@ -408,13 +408,30 @@ class DiskMonitor:
     async def total_and_usable(self, *, fullest: bool = False) -> tuple[int, int]:
         """The total and usable bytes of the ledger directories' file systems, or of the `fullest` one, measured now.
         Raises `OSError`."""
+        usages = list((await self._measure_ledger_disks()).values())
+        return sum_of_file_systems([max(usages, key=used_share)] if fullest else usages)
+
+    async def margin_and_headroom(self) -> tuple[int, int]:
+        """Return the bytes between the two thresholds of the ledger disks, and those that the disks can still take
+        before they are full. Measures now, and raises `OSError`."""
+        usages = await self._measure_ledger_disks()
+        unflushed = self.unflushed()
+        limits = self.ledgers.limits
+        margin = headroom = 0
+        for device, usage in {usage.device: usage for usage in usages.values()}.items():
+            pending = sum(unflushed.get(current(root), 0) for root in usages if usages[root].device == device)
+            margin += int((limits.full - limits.almost_full) * usage.total)
+            headroom += max(int((limits.full - used_share(usage)) * usage.total) - pending, 0)
+        return max(margin, 0), headroom
+
+    async def _measure_ledger_disks(self) -> dict[str, DiskUsage]:
         measured = await self._thread.submit(measure, self._runtime.files, self.ledgers.roots)
-        usages = []
-        for usage in measured.values():
+        usages = {}
+        for root, usage in measured.items():
             if isinstance(usage, OSError):
                 raise usage
-            usages.append(usage)
-        return sum_of_file_systems([max(usages, key=used_share)] if fullest else usages)
+            usages[root] = usage
+        return usages
 
     async def close(self) -> None:
         await self._thread.close()

@@ -387,6 +387,9 @@ class ReadPath:
 
     async def _bookie_info(self, call: Call[m.GetBookieInfoRequest]) -> bytes:
         requested = call.request.requested
+        if requested == m.HEADROOM:
+            margin, headroom = await self._disks.margin_and_headroom()
+            return call.response(m.GetBookieInfoResponse(Status.EOK, margin, headroom))
         fullest = bool(requested & m.FULLEST_DISK) and len(self._storage.directories) > 1
         total, usable = (0, 0) if requested == m.WALL_CLOCK else await self._disks.total_and_usable(fullest=fullest)
         return call.response(

@@ -8,6 +8,7 @@ from functools import partial
 
 from ...topics.acls import Operation, ResourceType
 from ..access.authorizer import TOPIC
+from ..disk_space import DiskSpace
 from ..encoding import wire
 from ..encoding.batches import Decompressor, check_batch
 from ..encoding.produced import ProducedBatch
@@ -26,6 +27,8 @@ from .retries import RETRIABLE, Attempt, ExpectedRetries
 WORK_PER_ITERATION = 4 << 20
 BATCH_WORK, RECORD_WORK = 8192, 64
 """Work is counted in bytes. After `WORK_PER_ITERATION`, it yields to the event loop."""
+
+FIRST_VERSION_WITH_STORAGE_ERROR = 4
 
 _WRITE = Operation.WRITE
 
@@ -64,7 +67,8 @@ class _Produce:
 class ProducerApis:
     """The handler for Produce. Regardless of `acks`, a batch is synced on an ack quorum of bookies."""
 
-    def __init__(self, shared: Shared, partitions: Partitions, pool: Pool, traffic: Traffic) -> None:
+    def __init__(self, shared: Shared, partitions: Partitions, pool: Pool, traffic: Traffic, disks: DiskSpace) -> None:
+        self._disks = disks
         self._max_bytes = shared.config.socket_request_max_bytes
         self._partitions = partitions
         self._pool = pool
@@ -110,6 +114,7 @@ class ProducerApis:
             produce.access.check(_WRITE, TOPIC, name)
             partition = self._partitions.get(name, index)
             self._check(produce)
+            self._check_space(produce, partition, len(data))
             check_batch(batch, partition.admission, self._wall_ms(), self._agreed_time, self._decompressor)
             if batch.transactional_id is not None:
                 batch.transactional_id = _transactional_id(produce)
@@ -141,6 +146,16 @@ class ProducerApis:
         if produce.size > self._max_bytes:
             message = f"the request exceeds {self._max_bytes} bytes when it is decompressed (socket.request.max.bytes)"
             raise KafkaError(Code.MESSAGE_TOO_LARGE, message)
+
+    def _check_space(self, produce: _Produce, partition: Partition, size: int) -> None:
+        reason = self._disks.refusal(partition.topic.name, size)
+        if reason is None:
+            return
+        knows_storage_error = produce.request.version >= FIRST_VERSION_WITH_STORAGE_ERROR
+        error = KafkaError(Code.KAFKA_STORAGE_ERROR if knows_storage_error else Code.NOT_ENOUGH_REPLICAS, reason)
+        partition.writes.started()
+        partition.writes.ended(error)  # so that `doctor` reports it if it lasts
+        raise error
 
     def _appended(
         self,

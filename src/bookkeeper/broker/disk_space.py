@@ -1,0 +1,156 @@
+"""Refuses the fastest growing topics while the disks are almost full, so that the others continue (spec broker §6.6).
+
+A bookie's *headroom* is what it can still store before it becomes read-only. Its *margin* is the headroom that it has
+at `diskUsageWarnThreshold`. Within the margin, a topic may grow only so fast that the headroom would last for hours.
+That limit falls with the headroom, so the largest writers stop first. Refused batches count towards a topic's rate.
+Otherwise its producers' retries would take the remaining space bit by bit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from typing import NamedTuple
+
+from ..client.client import BookKeeper
+from ..errors import BKError
+from ..protocol.messages import HEADROOM, GetBookieInfoRequest, GetBookieInfoResponse
+from ..runtime.concurrency import AT_ONCE, gather_bounded
+from ..types import BookieId
+from ..units import human_bytes
+
+log = logging.getLogger(__name__)
+
+CHECK_SECONDS = 1.0
+"""The interval of `DiskSpace.check`, and how long a bookie gets to respond."""
+
+REMEASURE_SECONDS = 10.0
+"""While the disks have room, the bookies are asked only this often, unless much was produced."""
+
+AVERAGE_SECONDS = 600.0
+"""The time constant of a topic's average rate."""
+
+LASTING_SECONDS = 4 * 3600.0
+"""Within the margin, a topic is refused if its average rate would use up the headroom in less than this."""
+
+DISK_BYTES_PER_BYTE = 2
+"""A produced byte is in the journal and in an entry log for a while, which may share a disk."""
+
+WRITING_MACHINES = 2
+"""Writers continue while this many machines are writable, with the default ack quorum."""
+
+WARNING_SECONDS = 60.0
+
+
+class _Room(NamedTuple):
+    headroom: float
+    margin: float
+
+    @property
+    def share(self) -> float:
+        """Below 1 within the margin."""
+        return self.headroom / self.margin
+
+
+_UNLIMITED = _Room(math.inf, 1)
+"""That of a bookie that does not report its headroom, such as Java's."""
+
+
+class DiskSpace:
+    """`in_flight` returns the produced bytes that the bookies have not confirmed, and `brokers` their number."""
+
+    def __init__(self, client: BookKeeper, in_flight: Callable[[], int], brokers: Callable[[], int]) -> None:
+        self._client = client
+        self._runtime = client.context.runtime
+        self._in_flight = in_flight
+        self._brokers = brokers
+        self._rooms: dict[BookieId, _Room] = {}
+        self._room = _UNLIMITED
+        """Of the machine whose becoming read-only would stop all writes."""
+        self._measured_at = -math.inf
+        self._disk_bytes_per_byte = DISK_BYTES_PER_BYTE
+        """Assumes that the other brokers accept as much as this one."""
+        self._unmeasured = 0
+        """The accepted bytes that the last measurement may lack."""
+        self._offered: Counter[str] = Counter()
+        """By topic, the bytes since the last check."""
+        self._average_bytes: dict[str, float] = {}
+        """By topic, its average rate times `AVERAGE_SECONDS`, as of the last check."""
+        self._checked_at = self._runtime.now()
+        self._warned_at = -math.inf
+
+    def refusal(self, topic: str, size: int) -> str | None:
+        """Count a batch, and return why it must be refused, or None."""
+        self._offered[topic] += size
+        headroom = self._headroom()
+        if headroom < self._room.margin:
+            rate = (self._average_bytes.get(topic, 0) + self._offered[topic]) / AVERAGE_SECONDS
+            if rate * LASTING_SECONDS > headroom:
+                return self._explain(topic, headroom)
+        self._unmeasured += size
+        return None
+
+    def _headroom(self) -> float:
+        """Estimate the present headroom."""
+        return self._room.headroom - self._unmeasured * self._disk_bytes_per_byte
+
+    def _explain(self, topic: str, headroom: float) -> str:
+        reason = (
+            f"the bookies' disks are almost full, and topic {topic} grows too fast for the space that is left: "
+            "free space or add a disk, after which writes resume; `bookkeeper doctor` lists what holds the space"
+        )
+        if self._runtime.now() >= self._warned_at + WARNING_SECONDS:
+            self._warned_at = self._runtime.now()
+            log.warning("refusing records with %s of headroom, because %s", human_bytes(int(max(headroom, 0))), reason)
+        return reason
+
+    async def check(self) -> None:
+        """Update the topics' rates, and ask the bookies for their headroom if it may matter. Call this periodically."""
+        self._update_averages()
+        is_outdated = self._runtime.now() >= self._measured_at + REMEASURE_SECONDS
+        is_within_margin = self._headroom() < self._room.margin
+        is_near_margin = self._headroom() < 2 * self._room.margin
+        if is_within_margin or (self._unmeasured and (is_outdated or is_near_margin)):
+            await self._measure()
+
+    def _update_averages(self) -> None:
+        now = self._runtime.now()
+        decay = math.exp((self._checked_at - now) / AVERAGE_SECONDS)
+        self._checked_at = now
+        averages = {topic: size * decay for topic, size in self._average_bytes.items() if size >= 1}
+        for topic, size in self._offered.items():
+            averages[topic] = averages.get(topic, 0) + size
+        self._average_bytes = averages
+        self._offered = Counter()
+
+    async def _measure(self) -> None:
+        confirmed = max(self._unmeasured - self._in_flight(), 0)
+        bookies = sorted({*await self._client.writable_bookies(), *await self._client.readonly_bookies()})
+        rooms = await gather_bounded(self._ask, bookies, AT_ONCE)
+        self._rooms = {bookie: room for bookie, room in zip(bookies, rooms, strict=True) if room is not None}
+        self._room = self._critical_room()
+        self._unmeasured -= confirmed
+        self._disk_bytes_per_byte = DISK_BYTES_PER_BYTE * max(self._brokers(), 1)
+        self._measured_at = self._runtime.now()
+
+    async def _ask(self, bookie: BookieId) -> _Room | None:
+        """Return a bookie's headroom. If it does not respond, return its previous one, if any."""
+        with suppress(TimeoutError, BKError):
+            async with asyncio.timeout(CHECK_SECONDS):
+                info = await self._client.context.bookies.request(bookie, GetBookieInfoRequest(HEADROOM))
+            if isinstance(info, GetBookieInfoResponse) and info.total_disk_capacity:
+                return _Room(headroom=info.free_disk_space or 0, margin=info.total_disk_capacity)
+            return _UNLIMITED
+        return self._rooms.get(bookie)
+
+    def _critical_room(self) -> _Room:
+        """Rank the machines by their emptiest bookies, and return the room of the last one that writers need."""
+        by_machine: dict[str, _Room] = {}
+        for bookie, room in sorted(self._rooms.items(), key=lambda item: item[1].share, reverse=True):
+            by_machine.setdefault(self._client.context.placement.machines.of(bookie), room)
+        needed = list(by_machine.values())[:WRITING_MACHINES]
+        return needed[-1] if needed else _UNLIMITED
