@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 
@@ -12,7 +11,7 @@ from ..http_api.metrics.page import METRICS
 from ..http_api.metrics.process import process_metrics
 from ..http_api.supervised import serve_supervisor
 from ..runtime import Runtime
-from ..runtime.steps import SMALL_STEP, one_by_one
+from ..runtime.steps import one_by_one
 from ..security.tls import expiries
 from ..topics.members import Endpoint
 from ..topics.topic import OFFSETS_TOPIC
@@ -21,6 +20,7 @@ from ..web.security import metrics_server
 from ..web.server import AdminServer
 from .config import BrokerConfiguration
 from .errors import StartConflictError
+from .groups.metrics import group_metrics
 from .server import Broker
 
 QUANTILE_WINDOW_SECONDS = 60.0
@@ -76,8 +76,9 @@ async def broker_metrics(broker: Broker, out: Exposition) -> None:
     """Export all metrics except those of the process."""
     for export in (_cluster, _clients, _authorization, _cleaner, _transactions):
         export(broker, out)
-    for export_many in (_topics, _partitions, _groups):
+    for export_many in (_topics, _partitions):
         await export_many(broker, out)
+    await group_metrics(broker.coordinators.open.values(), broker.cluster.topics, out)
 
 
 def _cluster(broker: Broker, out: Exposition) -> None:
@@ -145,29 +146,6 @@ def _cleaner(broker: Broker, out: Exposition) -> None:
     out.gauge("broker_uncleanable_partitions", len(broker.cleaner.failing))
     for name, count in broker.cleaner.totals.items():
         out.counter(f"broker_compaction_{name}_total", count)
-
-
-async def _groups(broker: Broker, out: Exposition) -> None:
-    coordinators = broker.coordinators.open.values()
-    out.gauge("broker_loading_coordinators", sum(not coordinator.is_loaded for coordinator in coordinators))
-    out.gauge("broker_unwritable_coordinators", sum(coordinator.is_unwritable for coordinator in coordinators))
-    count = abandoned = 0
-    for coordinator in list(coordinators):
-        for name, stored in list(coordinator.stored.items()):
-            if (count := count + 1 + len(stored.offsets)) >= SMALL_STEP:
-                count = 0
-                await asyncio.sleep(0)
-            group = coordinator.groups.get(name)
-            members = 0 if group is None else len(group.members)
-            if not members and coordinator.is_abandoned(stored):
-                abandoned += 1
-                continue
-            out.gauge("broker_group_members", members, {"group": name})
-            async for (topic, partition), committed in one_by_one(stored.offsets.items()):
-                if topic in broker.cluster.topics and broker.cluster.topics[topic].id == committed.topic_id:
-                    labels = {"group": name, "topic": topic, "partition": str(partition)}
-                    out.gauge("broker_group_committed_offset", committed.offset, labels)
-    out.gauge("broker_abandoned_groups", abandoned)
 
 
 def _transactions(broker: Broker, out: Exposition) -> None:

@@ -18,6 +18,7 @@ from ..topics.members import Endpoint
 from ..topics.transactions.following import NoticeFollower
 from .aborts import AbortWorker
 from .access.authorizer import Authorizer
+from .access.quotas import StoredQuotas
 from .access.sasl import StoredUsers, Users
 from .apis.acls import AclApis
 from .apis.consumer_groups import ConsumerGroupApis
@@ -26,6 +27,7 @@ from .apis.fetch_sessions import FetchSessions
 from .apis.groups import GroupApis
 from .apis.offsets import OffsetApis
 from .apis.produce import ProducerApis
+from .apis.quotas import QuotaApis
 from .apis.storage import StorageApis
 from .apis.topics import AdminApis
 from .apis.transactions import TransactionApis
@@ -34,16 +36,18 @@ from .cluster.membership import Membership
 from .cluster.producer_ids import ProducerIds
 from .cluster.view import Cluster
 from .config import BrokerConfiguration, Listener, check_listeners
+from .disk_space import CHECK_SECONDS, DiskSpace
 from .errors import StartConflictError
 from .groups.coordinator import Coordinators
 from .health import Health
-from .memory import Pool, TailCache
+from .memory import RESERVED_SHARE, Pool, TailCache
 from .network.connection import Connection, Handler, Service
 from .network.messages import VERSIONS, snake_case
 from .partitions.cleaner import Cleaner
 from .partitions.registry import Partitions
 from .partitions.retention import Retention
 from .partitions.shared import Shared
+from .partitions.waiting import BLOCKED_SHARE
 from .principals import MappingRules
 from .repeating import repeat
 from .stats import Traffic
@@ -76,13 +80,25 @@ class Broker:
         self._gate = namespace.context.gate
         self._formats = namespace.context.formats
         self.authorizer = Authorizer(namespace, config)
+        self.quotas = StoredQuotas(namespace)
         self.cluster = Cluster(namespace, self._cluster_changed)
         self._membership = Membership(namespace, self.cluster, config, enforces_acls=self.authorizer.enabled)
         self.cache = TailCache(config.tail_cache_bytes)
-        producing, sending = Pool(config.queued_max_request_bytes), Pool(config.queued_max_response_bytes)
+        producing = Pool(config.queued_max_request_bytes, RESERVED_SHARE)
+        sending = Pool(config.queued_max_response_bytes, RESERVED_SHARE)
         self._notices = NoticeFollower(namespace)
-        ids, archives = ProducerIds(namespace), ArchiveCursors()
-        shared = Shared(runtime, namespace, config, self.cluster, ids, self.cache, archives, sending, self._notices)
+        shared = Shared(
+            runtime=runtime,
+            namespace=namespace,
+            config=config,
+            cluster=self.cluster,
+            producer_ids=ProducerIds(namespace),
+            cache=self.cache,
+            archives=ArchiveCursors(),
+            responses=sending,
+            blocked_batches=Pool(int(producing.limit * BLOCKED_SHARE)),
+            notices=self._notices,
+        )
         self.partitions = Partitions(shared)
         self._retention = Retention(shared, self.partitions)
         self.cleaner = Cleaner(shared, self.partitions)
@@ -90,12 +106,13 @@ class Broker:
         self._health = Health(shared, self.partitions, self.coordinators)
         self._aborts = AbortWorker(shared, self.partitions, self.coordinators)
         self.traffic = Traffic()
-        producers = ProducerApis(shared, self.partitions, producing, self.traffic)
+        self._disks = DiskSpace(namespace.client, lambda: producing.used, lambda: len(self.cluster.brokers))
+        producers = ProducerApis(shared, self.partitions, producing, self.traffic, self._disks)
         self.fetch_sessions = FetchSessions(runtime)
         fetches = FetchApi(shared, self.partitions, self.fetch_sessions, self.traffic)
         logs = OffsetApis(shared, self.partitions), StorageApis(shared, self.partitions)
         self._stored_users = StoredUsers(namespace)
-        access = AclApis(self.authorizer), UserApis(self._stored_users)
+        access = AclApis(self.authorizer), UserApis(self._stored_users), QuotaApis(self.quotas)
         groups = GroupApis(shared, self.coordinators), ConsumerGroupApis(shared, self.coordinators)
         coordinated = *groups, TransactionApis(shared, self.coordinators, self.partitions)
         tasks = TaskScope(runtime, "broker")
@@ -155,6 +172,8 @@ class Broker:
         self.service.tasks.spawn(repeat("watching the ACLs", self.authorizer.follow, 0.01), name="ACLs")
         if self.service.users:
             self.service.tasks.spawn(repeat("watching the users", self._stored_users.follow, 0.01), name="users")
+        self.service.tasks.spawn(repeat("watching the quotas", self.quotas.follow, 0.01), name="quotas")
+        self.service.tasks.spawn(repeat("checking the disks", self._disks.check, CHECK_SECONDS), name="disks")
         self.service.tasks.spawn(repeat("following a restore", self._follow_restore, 1.0), name="restore")
         self.partitions.start()
         self._retention.start()

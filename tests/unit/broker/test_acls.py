@@ -33,6 +33,8 @@ NEEDS = {
     **{api: ["alter_configs topic"] for api in ("AlterConfigs", "IncrementalAlterConfigs")},
     **{api: ["alter cluster"] for api in ("AlterPartitionReassignments", "CreateAcls", "DeleteAcls")},
     **{api: ["describe cluster"] for api in ("ListPartitionReassignments", "DescribeLogDirs", "DescribeAcls")},
+    "AlterClientQuotas": ["alter_configs cluster"],
+    "DescribeClientQuotas": ["describe_configs cluster"],
     "AlterUserScramCredentials": ["alter cluster"],
     "DescribeUserScramCredentials": ["describe cluster"],
     **{api: ["read group"] for api in ("JoinGroup", "SyncGroup", "Heartbeat", "LeaveGroup")},
@@ -98,6 +100,7 @@ def request_body(api, topic_id):
         "resources": [{"resource_type": 2, "resource_name": "t", "configs": [{"name": "flush.ms", "value": "7"}]}],
         "creations": [creation(acl("write topic", principal="User:other"))], "filters": [acls],
         "deletions": [{"name": "other", "mechanism": 1}], "users": [{"name": "other"}],
+        "entries": [{"entity": [{"entity_type": "user", "entity_name": "other"}], "ops": []}],
     }  # fmt: skip
 
 

@@ -46,3 +46,17 @@ async def test_a_stalled_group_keeps_its_series_while_it_has_a_member_and_for_a_
     for expected in (2, 0), (2, 0), (0, 1):
         assert await exported(k) == expected
         await asyncio.sleep(25)
+
+
+@simulated()
+async def test_series_are_bounded_and_groups_with_members_go_first(k, monkeypatch):
+    monkeypatch.setattr("bookkeeper.broker.groups.metrics.MAX_IDLE_SERIES", 5)
+    await k.create()
+    await k.commit(1)
+    await join_group(k.client, "")
+    for number in range(6):
+        await asyncio.sleep(0.1)
+        await k.commit(1, f"idle{number}")
+    found = await series(k)
+    assert [each.split('"')[1] for each in found if each.startswith("broker_group_members")] == ["g", "idle5", "idle4"]
+    assert found["broker_unreported_groups"] == "4"

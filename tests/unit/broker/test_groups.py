@@ -155,7 +155,9 @@ async def test_the_log_stays_short_and_large_changes_are_atomic(k, monkeypatch):
         await asyncio.sleep(0.05)
     k.brokers.kill("k1")
     async with k.ns.open_writer("__consumer_offsets/0") as writer:
-        await writer.append_batch(groups.encode_change(groups.snapshot_change({"x" * 99: groups.StoredGroup()}))[:-1])
+        await writer.append_batch(
+            groups.encode_change({"snapshot": [groups.group_change("x" * 99, groups.StoredGroup())]})[:-1]
+        )
     assert (await groups.replay(k.ns, "__consumer_offsets/0")).size < 4000
     await k.restart()
     assert (await k.committed(), await k.committed("quiet", partition=1)) == (99, 1)

@@ -16,7 +16,7 @@ from bookkeeper.metadata.stores.records.store import Table
 from bookkeeper.streams.catalog.namespaces import bind
 from bookkeeper.streams.formats.binding import Binding, encode_binding
 from bookkeeper.streams.stream import Stream
-from bookkeeper.topics.groups import StoredGroup, encode_change, removal_change, replay, snapshot_change
+from bookkeeper.topics.groups import StoredGroup, encode_change, group_change, removal_change, replay
 from bookkeeper.topics.partition_writer import GroupLogWriter
 from tests.simulator.workloads.broker.client import KafkaRecord
 from tests.simulator.workloads.streams.base import namespace_of
@@ -117,7 +117,7 @@ async def test_a_gap_in_a_log_matters_only_without_a_later_snapshot(k, replaced)
     for change in (
         removal_change("a"),
         removal_change("b"),
-        snapshot_change(groups) if replaced else removal_change("c"),
+        {"snapshot": [group_change(*each) for each in groups.items()]} if replaced else removal_change("c"),
     ):
         await write(change)
     await k.ns.client.delete_ledger((await k.ns.info("log")).segments[1].ledger_id, ignore_stream=True)

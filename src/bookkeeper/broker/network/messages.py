@@ -56,6 +56,8 @@ VERSIONS = {
     "DeleteAcls": (0, 3),
     "DescribeUserScramCredentials": (0, 0),
     "AlterUserScramCredentials": (0, 0),
+    "DescribeClientQuotas": (0, 1),
+    "AlterClientQuotas": (0, 1),
     "FindCoordinator": (0, 6),
     "JoinGroup": (0, 9),
     "SyncGroup": (0, 5),
@@ -89,6 +91,7 @@ _KINDS: dict[str, tuple[int, object]] = {
     "int32": (codec.INT32, 0),
     "bitfield": (codec.INT32, 0),
     "int64": (codec.INT64, 0),
+    "float64": (codec.FLOAT64, 0.0),
     "uuid": (codec.UUID, bytes(16)),
     "string": (codec.STRING, ""),
     "bytes": (codec.BYTES, b""),
@@ -134,6 +137,8 @@ class Request(NamedTuple, Generic[Body]):
     access: Access
     connected_at: float
     """When the request's connection was opened."""
+    max_response_bytes: int
+    """The size that a Fetch response on this connection should not exceed."""
     outdated: bool = False
     """Whether its client must refresh its metadata before it produces."""
 

@@ -1,0 +1,39 @@
+"""Decides which offsets and groups a coordinator drops (spec broker §5). No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Container
+
+from ...topics.groups import StoredGroup, TopicPartition
+
+
+def last_use(group: StoredGroup) -> int:
+    """Return the time of the group's last rebalance or commit."""
+    last_commit = max((committed.time_ms for committed in group.offsets.values()), default=0)
+    return max(group.time_ms, last_commit)
+
+
+def lower_future_times(group: StoredGroup, now_ms: int) -> None:
+    """Lower a group's times that lie in the future, because they were taken while the time was unknown."""
+    group.time_ms = min(group.time_ms, now_ms)
+    for partition, committed in group.offsets.items():
+        if committed.time_ms > now_ms:
+            group.offsets[partition] = committed._replace(time_ms=now_ms)
+
+
+def offsets_of_deleted_topics(group: StoredGroup, deleted: Container[tuple[str, str]]) -> list[TopicPartition]:
+    """`deleted` has the topics' names with their ids."""
+    return [
+        (topic, index) for (topic, index), committed in group.offsets.items() if (topic, committed.topic_id) in deleted
+    ]
+
+
+def old_offsets(group: StoredGroup, topics: set[str], oldest_ms: float) -> list[TopicPartition]:
+    """Return the offsets in these topics that were committed before `oldest_ms`, unless a transaction has new ones."""
+    in_transactions = {topic for _, (topic, _) in group.pending}
+    expiring = topics - in_transactions
+    return [
+        (topic, index)
+        for (topic, index), committed in group.offsets.items()
+        if topic in expiring and committed.time_ms < oldest_ms
+    ]

@@ -1,0 +1,76 @@
+"""The metrics of consumer groups. The number of series is bounded, and groups with members go first."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
+
+from ...http_api.metrics.exposition import Exposition
+from ...runtime.steps import one_by_one
+from ...topics.groups import StoredGroup
+from ...topics.topic import Topic
+from .coordinator import Coordinator, groups_in_steps
+from .expiry import last_use
+
+MAX_ACTIVE_SERIES = 50_000
+"""For the groups with members."""
+
+MAX_IDLE_SERIES = 5_000
+"""For the others, of which a job that uses a new group for each run leaves any number."""
+
+
+class _Reported(NamedTuple):
+    name: str
+    stored: StoredGroup
+    members: int
+    last_use_ms: int
+
+    @property
+    def series(self) -> int:
+        return 1 + len(self.stored.offsets)
+
+
+async def group_metrics(coordinators: Collection[Coordinator], topics: Mapping[str, Topic], out: Exposition) -> None:
+    """Export the members and the committed offsets of as many groups as the bounds allow."""
+    out.gauge("broker_loading_coordinators", sum(not coordinator.is_loaded for coordinator in coordinators))
+    out.gauge("broker_unwritable_coordinators", sum(coordinator.is_unwritable for coordinator in coordinators))
+    active: list[_Reported] = []
+    idle: list[_Reported] = []
+    abandoned = 0
+    for coordinator in list(coordinators):
+        async for name, stored in groups_in_steps(coordinator.stored):
+            live = coordinator.groups.get(name)
+            if live is not None and live.members:
+                active.append(_Reported(name, stored, len(live.members), 0))
+            elif coordinator.is_abandoned(stored):
+                abandoned += 1
+            else:
+                idle.append(_Reported(name, stored, 0, last_use(stored)))
+    active.sort(key=lambda group: group.series)  # so that a few large groups cannot displace the others
+    idle.sort(key=lambda group: group.last_use_ms, reverse=True)
+    reported = _within(active, MAX_ACTIVE_SERIES) + _within(idle, MAX_IDLE_SERIES)
+    for group in reported:
+        await _export(group, topics, out)
+        await asyncio.sleep(0)
+    out.gauge("broker_abandoned_groups", abandoned)
+    out.gauge("broker_unreported_groups", len(active) + len(idle) - len(reported))
+
+
+def _within(groups: list[_Reported], series: int) -> list[_Reported]:
+    """Return the groups that fit into a number of series, preferring earlier ones."""
+    fitting = []
+    for group in groups:
+        if group.series <= series:
+            series -= group.series
+            fitting.append(group)
+    return fitting
+
+
+async def _export(group: _Reported, topics: Mapping[str, Topic], out: Exposition) -> None:
+    out.gauge("broker_group_members", group.members, {"group": group.name})
+    async for (topic, partition), committed in one_by_one(group.stored.offsets.items()):
+        is_current = topic in topics and topics[topic].id == committed.topic_id
+        if is_current:
+            labels = {"group": group.name, "topic": topic, "partition": str(partition)}
+            out.gauge("broker_group_committed_offset", committed.offset, labels)
