@@ -108,7 +108,7 @@ class OtherBookies:
 class Home:
     """A storage that has lost everything, the store that knows what it had, and the peers."""
 
-    def __init__(self, storage: DbLedgerStorage, driver: MetadataDriver, config: Any) -> None:
+    def __init__(self, storage: DbLedgerStorage, driver: MetadataDriver) -> None:
         self.storage = storage
         self.driver = driver
         self.peers = OtherBookies(driver)
@@ -138,7 +138,7 @@ async def home(directory: Path, **settings: Any) -> AsyncIterator[Home]:
     storage = DbLedgerStorage(runtime, config)
     await storage.open()
     try:
-        yield Home(storage, driver, config)
+        yield Home(storage, driver)
     finally:
         await storage.close()
         await driver.close()
