@@ -43,22 +43,30 @@ def print_message(message: MessageType, values: Values, *, indent: str = "") -> 
         if field.name not in values:
             continue
         value = values[field.name]
-        for item in value if field.repeated else (value,):
-            if field.message is not None:
-                inner = print_message(field.message, item, indent=indent + "  ")
-                lines.append(f"{indent}{field.name} {{\n{inner}{indent}}}\n")
-            else:
+        items = value if field.repeated else [value]
+        for item in items:
+            if field.message is None:
                 lines.append(f"{indent}{field.name}: {_scalar_text(field, item)}\n")
+            else:
+                body = print_message(field.message, item, indent=indent + "  ")
+                lines.append(f"{indent}{field.name} {{\n{body}{indent}}}\n")
     return "".join(lines)
 
 
 def _scalar_text(field: Field, value: Any) -> str:
+    """Format a value that is no nested message: an enum by its identifier, and strings and bytes in quotes."""
     if field.kind is Kind.ENUM:
         return next(name for name, number in field.names.items() if number == value)
-    if field.kind in (Kind.STRING, Kind.BYTES):
-        octets = value.encode() if field.kind is Kind.STRING else value
-        return '"' + "".join(map(_ESCAPED.__getitem__, octets)) + '"'
+    if field.kind is Kind.STRING:
+        return _quoted(value.encode())
+    if field.kind is Kind.BYTES:
+        return _quoted(value)
     return str(value)
+
+
+def _quoted(data: bytes) -> str:
+    escaped = "".join([_ESCAPED[octet] for octet in data])
+    return f'"{escaped}"'
 
 
 # --- reading ---------------------------------------------------------------------------------------
