@@ -67,9 +67,3 @@ class MessageType:
             if required not in values:
                 raise CorruptMetadata(f"{self.name}.{required} is missing")
         return values
-
-
-def fits(value: int, kind: Kind) -> bool:
-    """Whether an integer is within the range of INT32 or INT64."""
-    bound = 1 << (31 if kind is Kind.INT32 else 63)
-    return -bound <= value < bound
