@@ -17,7 +17,7 @@ GUIDES = (
     ROOT / "CONTRIBUTING.md",
     *(
         ROOT / "docs" / name
-        for name in ("concepts/architecture.md", "concepts/guarantees.md", "testing.md", "spec/design.md")
+        for name in ("concepts/architecture.md", "concepts/guarantees.md", "terms.md", "testing.md", "spec/design.md")
     ),
 )
 """Pages that name source files, relative to the repository or to the package."""
