@@ -24,7 +24,7 @@ plugins:
             filters:
               - "!^_"
               # Members for the project's own use, which keep their released names.
-              - "!^(append_bodies|context|core|refuse_promises)$"
+              - "!^(append_bodies|context|core)$"
             heading_level: 2
             inherited_members: true
             members_order: source
