@@ -247,6 +247,8 @@ async def compact_a_new_topic(cluster, load):
         found = await asyncio.to_thread(read_all, cluster.servers, partitions)
         return all([*found[partition].values()] == [(b"key", last)] for partition in partitions)
 
+    await cluster.allow("new", WRITER, "Write", "--topic=fresh")
+    await cluster.allow("new", READER, "Read", "--topic=fresh")
     await cluster.create_topic("new", "fresh", *COMPACT)
     await load.balanced("fresh")
     partitions = partitions_of("fresh")
