@@ -1,6 +1,7 @@
 """A function runs as one transaction, on every store (spec metadata §12.12)."""
 
 import asyncio
+from contextlib import asynccontextmanager, nullcontext
 
 import pytest
 
@@ -137,3 +138,55 @@ async def test_large_changes_are_halved_until_they_fit(store):
         await create(names)
     await in_halves(names, create)
     assert [*(await tree.children(store.tree_root)).names] == names
+
+
+async def test_a_function_runs_again_after_its_own_conflict_or_a_refused_flush(store):
+    async def in_two_commits(tx):
+        attempts.append(tx)
+        if len(attempts) == 1:
+            raise transactions.Conflict("noticed by the function")
+        tx.make(at(store, "first"))
+        await tx.flush()
+        await tx.get(at(store, "read"))
+        if len(attempts) == 2:
+            await tree.create(at(store, "read"))
+        tx.put(at(store, "second"), b"%d" % len(attempts))
+        await tx.flush()
+
+    tree, attempts = await tree_of(store), []
+    await transact(tree, in_two_commits)
+    assert await data_at(tree, at(store, "second")) == b"3"
+
+
+async def test_a_held_context_sees_whether_the_commit_was_refused(store):
+    @asynccontextmanager
+    async def receipt():
+        outcomes.append("refused")
+        yield
+        outcomes[-1] = "committed"
+
+    async def create(tx):
+        await tx.get(at(store, "a"))
+        await tx.hold(receipt())
+        if len(outcomes) == 1:
+            await tree.create(at(store, "a"))
+        tx.put(at(store, "a"), b"data")
+
+    tree, outcomes = await tree_of(store), []
+    await transact(tree, create)
+    assert outcomes == ["refused", "committed"]
+
+
+@pytest.mark.parametrize("has_progressed", [False, True])
+async def test_attempts_count_only_without_progress(store, monkeypatch, has_progressed):
+    async def lose_five_times(tx):
+        attempts.append(tx)
+        tx.has_progressed = has_progressed
+        if len(attempts) <= 5:
+            raise transactions.Conflict("another client was faster")
+
+    monkeypatch.setattr(transactions, "MAX_ATTEMPTS", 3)
+    attempts = []
+    with nullcontext() if has_progressed else pytest.raises(StreamConflictError, match="was faster"):
+        await transact(await tree_of(store), lose_five_times)
+    assert len(attempts) == (6 if has_progressed else 3)

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from typing import TypeVar
 
 from ..errors import RecordRefused, RecordTooLarge, StreamConflictError
@@ -38,21 +38,31 @@ READ_AT_ONCE = 2000
 """The paths of one call to the store. Decoding their records pauses the event loop for about 30 ms."""
 
 
+class Conflict(Exception):
+    """Raised by a function that has noticed a concurrent change itself. It then runs again, as after a refusal."""
+
+
 class TreeTransaction:
     """One attempt of a function. Its reads are cached, and do not show its own changes."""
 
     def __init__(self, tree: RecordTree, held: AsyncExitStack) -> None:
+        self.limits = tree.limits
+        self.refusal: RecordRefused | None = None
+        """The error with which the store has refused this attempt."""
+        self.has_progressed = False
+        """A function sets this if less work is left than at its previous attempt. Earlier attempts then do not count
+        towards the limit, because losing to a client that does the same work is no sign of starvation."""
         self._tree = tree
         self._held = held
+        self._forget_reads()
+        self.discard()
+
+    def _forget_reads(self) -> None:
         self._found: dict[str, Node | None] = {}
         self._listings: dict[str, Sequence[str]] = {}
         self._present = {"/"}
         """The records that were found, and their ancestors."""
         self._checked: set[str] = set()
-        self._changes: dict[str, bytes | None] = {}
-        self._defaults: dict[str, bytes] = {}
-        self._included: list[Operation] = []
-        self._callbacks: list[Callable[[], None]] = []
 
     # --- reading ---
 
@@ -107,9 +117,12 @@ class TreeTransaction:
             await self.prefetch((), [path])
         return self._listings.get(path, ())
 
-    async def hold(self, lock: asyncio.Lock) -> None:
-        """Hold a lock until this attempt ends, so that the tasks of one process do not race for a busy record."""
-        await self._held.enter_async_context(lock)
+    async def hold(self, context: AbstractAsyncContextManager[object]) -> None:
+        """Enter a context until this attempt ends. A refused commit leaves it as an exception.
+
+        A held lock keeps the tasks of one process from racing for a busy record.
+        """
+        await self._held.enter_async_context(context)
 
     # --- changing ---
 
@@ -126,7 +139,7 @@ class TreeTransaction:
         self._changes[path] = None
 
     def include(self, *operations: Operation) -> None:
-        """Commit these operations as they are, on records that the function does not otherwise change."""
+        """Commit these operations as they are and before all other changes, which must concern other records."""
         self._included += operations
 
     def after_commit(self, callback: Callable[[], None]) -> None:
@@ -134,7 +147,10 @@ class TreeTransaction:
 
     def discard(self) -> None:
         """Drop the changes so far, as for a dry run."""
-        self._changes, self._defaults, self._included, self._callbacks = {}, {}, [], []
+        self._changes: dict[str, bytes | None] = {}
+        self._defaults: dict[str, bytes] = {}
+        self._included: list[Operation] = []
+        self._callbacks: list[Callable[[], None]] = []
 
     # --- committing ---
 
@@ -142,6 +158,28 @@ class TreeTransaction:
         """Apply the changes, if there are any. Raises `RecordRefused` after a conflict, and `RecordTooLarge`."""
         if not (self._changes or self._defaults or self._included):
             return
+        operations = await self.operations()
+        if operations:
+            self.limits.check(operations)
+            try:
+                await self._tree.commit(operations)
+            except RecordRefused as error:
+                self.refusal = error
+                raise
+        for callback in self._callbacks:
+            callback()
+
+    async def flush(self) -> None:
+        """Commit the changes so far and start afresh, for work that takes several commits.
+
+        After a refusal the function runs again from its start, and finds the earlier commits in the store.
+        """
+        await self.commit()
+        self.discard()
+        self._forget_reads()
+
+    async def operations(self) -> list[Operation]:
+        """Return what a commit would send to the store now."""
         touched = {each for path in (*self._changes, *self._defaults, *self._checked) for each in _upwards(path)}
         await self.prefetch(sorted(path for path in touched if self._exists(path) is None))
         written = {path: data for path, data in self._changes.items() if data is not None}
@@ -154,10 +192,7 @@ class TreeTransaction:
             *(Write(path, written[path], self._version(path)) for path in sorted(written.keys() - created.keys())),
             *(Delete(path, self._version(path)) for path in sorted(deleted, reverse=True)),
         ]
-        if changes:
-            await self._tree.commit([*self._checks(created, deleted), *changes])
-        for callback in self._callbacks:
-            callback()
+        return [*self._checks(created, deleted), *changes] if changes else []
 
     def inputs(self) -> object:
         """Return a value that is equal for two attempts only if they saw the same state of the store."""
@@ -199,24 +234,34 @@ async def transact(tree: RecordTree, function: Callable[[TreeTransaction], Await
     """
     last_refused: object = None
     repeats = 0
-    for attempt in range(MAX_ATTEMPTS):
-        async with AsyncExitStack() as held:
-            tx = TreeTransaction(tree, held)
-            result = await function(tx)
-            try:
+    failures = 0
+    while True:
+        held = AsyncExitStack()
+        tx = TreeTransaction(tree, held)
+        try:
+            async with held:
+                result = await function(tx)
                 await tx.commit()
-            except RecordRefused as error:
-                refusal = error
-            else:
                 return result
-        refused = type(refusal), refusal.path, tx.inputs()
-        repeats = repeats + 1 if refused == last_refused else 1
-        if repeats == FUTILE_ATTEMPTS:
-            raise refusal
-        last_refused = refused
-        if attempt > 0:
-            await asyncio.sleep(RETRY.pause(attempt - 1))
-    raise StreamConflictError(f"the record {refusal.path} has too many concurrent changes; try again") from refusal
+        except Conflict as conflict:
+            cause: Exception = conflict
+            problem = f"too many concurrent changes: {conflict}"
+        except RecordRefused as refusal:
+            if refusal is not tx.refusal:
+                raise
+            refused = type(refusal), refusal.path, tx.inputs()
+            repeats = repeats + 1 if refused == last_refused else 1
+            if repeats == FUTILE_ATTEMPTS:
+                raise
+            last_refused = refused
+            cause = refusal
+            problem = f"the record {refusal.path} has too many concurrent changes"
+
+        failures = 1 if tx.has_progressed else failures + 1
+        if failures == MAX_ATTEMPTS:
+            raise StreamConflictError(f"{problem}; try again") from cause
+        if failures > 1:
+            await asyncio.sleep(RETRY.pause(failures - 2))
 
 
 async def in_halves(items: Sequence[T], step: Callable[[Sequence[T]], Awaitable[object]]) -> None:
