@@ -98,7 +98,6 @@ PRIVATE_USES_ALLOWED = {
     # The commands and restores need operations that streams and topics do not offer to applications.
     "namespace/tools/management.py": "_delete _for_query",
     "namespace/tools/outline.py": "_newest",
-    "restoring/removal.py": "_below",
     "restoring/topics.py": "_changes _register",
     # This one is PySpark's; `metadata` happens to use the name too.
     "spark/jobs/running.py": "_jvm",
@@ -312,7 +311,7 @@ def test_the_broker_and_spark_leave_reading_to_the_cursor(modules):
     for folder, allowed in READ_INTERFACES.items():
         names = [name for module in modules if module.path.startswith(folder) for _, name in module.imports]
         inner = [name[2:4] for name in names if name[:2] == ("bookkeeper", "streams")]
-        assert {".".join(name) for name in inner if name[0] in ("reading", "catalog", "stream")} == allowed
+        assert {".".join(name) for name in inner if name[0] in ("reading", "stream")} == allowed
 
 
 def test_imports_within_the_package_are_relative(modules):

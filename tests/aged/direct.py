@@ -13,6 +13,7 @@ from bookkeeper.metadata.formats.ledger import serialize
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.metadata.stores.records.ledgers import ID_COUNTER, ledger_key, next_id_of
 from bookkeeper.metadata.stores.records.store import Table
+from bookkeeper.metadata.transactions import transact
 from bookkeeper.metadata.tree import Write
 from bookkeeper.protocol.digest import digest_for
 from bookkeeper.streams.catalog.paging import create_page
@@ -141,7 +142,7 @@ async def _attach(cluster, name, ledgers, status):
         store = await segment_store(cluster.ns, name)
         store.read_only_newest(1)
         await store.load()
-        await cluster.ns.context.tree.commit(await store.attach(some))
+        await transact(cluster.ns.context.tree, partial(store.attach, segments=some))
 
 
 def _take_ids(tx, count=1):

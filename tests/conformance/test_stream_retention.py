@@ -19,6 +19,7 @@ from bookkeeper.streams.dlsn import DLSN, LOWER_BOUND
 from bookkeeper.streams.formats.segment import SegmentMetadata, Truncation, decode_segment, encode_segment
 from bookkeeper.streams.retention.choice import RetentionMode, RetentionPolicy
 from bookkeeper.streams.retention.truncation import Truncation as Truncating
+from tests.support.deleting import delete_stream, rename_stream
 from tests.support.dying_tree import DyingTree, Killed, Life, lives
 from tests.support.metadata_stores import StoreUnderTest
 
@@ -188,9 +189,7 @@ async def delete(place: Place) -> None:
     lock = LogLock(place.tree, RealRuntime(), place.paths.lock, "c")
     await lock.acquire()
     try:
-        await place.logs.delete(
-            "a", lock.member, ledger_of=lambda data: decode_segment(data).ledger_id, delete_ledger=place.ledgers.delete
-        )
+        await delete_stream(place.logs, "a", lock)
     finally:
         await lock.release()
 
@@ -216,7 +215,7 @@ async def test_a_renamed_stream_keeps_its_marks(store: StoreUnderTest) -> None:
     await place.truncation.truncate(DLSN(3, 4, 0))
     lock = LogLock(place.tree, RealRuntime(), place.paths.lock, "c")
     await lock.acquire()
-    await place.logs.rename("a", "team/b", lock.member)
+    await rename_stream(place.logs, "a", "team/b", lock)
     await lock.release()
     place.paths = LogPaths(place.paths.namespace, "team/b")
     assert await place.states() == {1: GONE, 2: GONE, 3: PARTLY, 4: ACTIVE, 5: ACTIVE, 6: ACTIVE}

@@ -35,11 +35,12 @@ from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.streams.catalog import namespaces
 from bookkeeper.streams.catalog.allocation import LedgerAllocator, Phase
 from bookkeeper.streams.catalog.locks import LockState, LogLock
-from bookkeeper.streams.catalog.namespaces import NamespaceSettings
 from bookkeeper.streams.catalog.paths import completed_name, inprogress_name, names_of_interest_to_a_writer
 from bookkeeper.streams.catalog.segments import LogHead
+from bookkeeper.streams.catalog.settings import NamespaceSettings
 from bookkeeper.streams.catalog.streams import LogRecords, Logs
 from bookkeeper.streams.segments.listing import SegmentCodec, SegmentList
+from tests.support.deleting import delete_stream, rename_stream
 from tests.support.metadata_stores import StoreUnderTest
 from tests.support.waiting import until
 
@@ -296,10 +297,9 @@ async def test_a_deleted_stream_is_gone_with_its_ledgers_but_not_what_is_named_b
     await driver.tree.make(f"{paths.subscribers}/reader/readLock")
     for number in (1, 2):
         await driver.tree.create(paths.segment(completed_name(number)), completed(number, number + 10))
-    lock, ledgers = place.lock(driver, "a", "me"), FakeLedgers()
+    lock = place.lock(driver, "a", "me")
     await lock.acquire()
-    await logs.delete("a", lock.member, ledger_of=lambda data: decode(data).ledger, delete_ledger=ledgers.delete)
-    assert ledgers.deleted == [11, 12, 77]
+    assert await delete_stream(logs, "a", lock) == [11, 12, 77]
     assert not await logs.exists("a")
     assert [name async for name in logs.names(recursive=True)] == ["a/b"]
     await logs.create("a")
@@ -313,9 +313,9 @@ async def test_a_stream_that_others_wait_for_is_neither_deleted_nor_renamed(plac
     waiting = asyncio.create_task(other.acquire(timeout=None))
     await until(lambda: _members(p.tree, logs, "a", 2))
     with pytest.raises(LockError):
-        await logs.rename("a", "b", lock.member)
+        await rename_stream(logs, "a", "b", lock)
     with pytest.raises(LockError):
-        await logs.delete("a", lock.member, ledger_of=lambda _: 0, delete_ledger=FakeLedgers().delete)
+        await delete_stream(logs, "a", lock)
     assert await logs.exists("a")
     await lock.release()
     await waiting
@@ -328,7 +328,7 @@ async def test_a_renamed_stream_has_all_it_had(place: Place) -> None:
     await driver.tree.make(f"{logs.paths('plain').subscribers}/reader")
     lock = place.lock(driver, "plain", "me")
     await lock.acquire()
-    await logs.rename("plain", "team/other", lock.member)
+    await rename_stream(logs, "plain", "team/other", lock)
     records = await logs.load("team/other")
     assert (records.max_segment.value, records.max_txid.value) == (4, 4000)
     assert await SegmentList(driver.tree, records.paths, CODEC).refresh() == before
@@ -337,7 +337,7 @@ async def test_a_renamed_stream_has_all_it_had(place: Place) -> None:
     again = place.lock(driver, "team/other", "me")
     await again.acquire(timeout=0)
     with pytest.raises(StreamExistsError):
-        await logs.rename("team/other", "open", again.member)
+        await rename_stream(logs, "team/other", "open", again)
 
 
 # --- segments ---
@@ -458,7 +458,7 @@ async def test_a_stream_made_again_is_read_again(place: Place) -> None:
         texts += [s.ledger for s in await segments.refresh()]
         lock = place.lock(driver, "a", "me")
         await lock.acquire()
-        await logs.delete("a", lock.member, ledger_of=lambda _: 0, delete_ledger=FakeLedgers().delete)
+        await delete_stream(logs, "a", lock)
         with pytest.raises(StreamNotFoundError):
             await segments.refresh()
     assert texts == [1, 2]

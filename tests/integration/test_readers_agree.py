@@ -37,7 +37,7 @@ from bookkeeper.spark.source import BookKeeperDataSource
 from bookkeeper.spark.streaming.stream_options import StreamOptions
 from bookkeeper.spark.streaming.stream_planner import StreamPlanner
 from bookkeeper.streams.formats.visibility import ALL_VISIBLE, Visibility
-from bookkeeper.streams.named_segments import NamedSegments
+from bookkeeper.streams.segments.named import NamedSegments
 from bookkeeper.streams.stream import Stream
 from bookkeeper.testing import EmbeddedCluster
 from bookkeeper.topics.transactions.restoring import complete_notices

@@ -554,7 +554,7 @@ async def test_java_continues_a_stream_whose_records_have_all_expired(java: Java
 
 @verifies(AREA, "Java refuses a paged stream until its pages are deleted")
 async def test_java_refuses_a_paged_stream_until_its_pages_are_deleted(java, ours, monkeypatch):
-    monkeypatch.setattr("bookkeeper.streams.named_segments.paging_threshold", lambda tree: 5)
+    monkeypatch.setattr("bookkeeper.streams.segments.named.paging_threshold", lambda tree: 5)
     monkeypatch.setattr("bookkeeper.streams.catalog.paging.PAGE_SEGMENTS", 4)
     monkeypatch.setattr("bookkeeper.streams.catalog.paging.UNPAGED", 1)
     log = await new_log(ours)

@@ -2,7 +2,7 @@
 
 import math
 
-from bookkeeper.streams.catalog.compaction_ledgers import Leftover, Leftovers
+from bookkeeper.streams.catalog.compaction_ledgers import CompactionLedgers, TrackingRecord
 from bookkeeper.streams.compaction import compactor, marking, writing
 from bookkeeper.streams.compaction.choice import Choice
 from bookkeeper.streams.reading.compacted import CompactedSegment
@@ -104,17 +104,17 @@ def readers_resume_at_the_next_entry(monkeypatch):
 
 @mutation(compacting("unused ledger"))
 def drafts_of_crashed_runs_are_kept(monkeypatch):
-    monkeypatch.setattr(Leftovers, "draft_seconds_left", returning(math.inf))
+    monkeypatch.setattr(CompactionLedgers, "draft_seconds_left", returning(math.inf))
 
 
 @mutation(compacting("unused ledger", "keyed operators"))
 def deleting_a_stream_forgets_replaced_ledgers(monkeypatch):
-    monkeypatch.setattr(Leftovers, "clear", returning(None))
+    monkeypatch.setattr(CompactionLedgers, "clear", returning(None))
 
 
 @mutation(compacting("within its grace period"))
 def replaced_ledgers_are_deleted_at_once(monkeypatch):
-    monkeypatch.setattr(Leftover, "seconds_left", lambda *_: 0.0)
+    monkeypatch.setattr(TrackingRecord, "seconds_left", lambda *_: 0.0)
 
 
 @mutation(compacting("is deleted, but holds"))
@@ -122,7 +122,7 @@ def a_deleted_draft_can_still_be_published(monkeypatch):
     async def discard(self, ledger_id):
         await self._ledgers.delete(ledger_id, lambda _: True)
 
-    monkeypatch.setattr(Leftovers, "discard", discard)
+    monkeypatch.setattr(CompactionLedgers, "discard", discard)
 
 
 @mutation(compacting("second time|records were stored|OUT_OF_ORDER", "keyed producers"))

@@ -10,7 +10,6 @@ from unittest.mock import patch
 import pytest
 
 from bookkeeper.errors import ServiceUnavailable
-from bookkeeper.metadata.tree import Delete
 from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.spark.writing import committing, tasks
 from bookkeeper.spark.writing.appending import TaskAppender
@@ -176,16 +175,11 @@ def ledgers_are_created_before_their_token(monkeypatch: pytest.MonkeyPatch) -> N
 
 @mutation(SINKS)
 def runs_that_were_given_up_are_published(monkeypatch: pytest.MonkeyPatch) -> None:
-    closing = publisher.Publisher._closing
-
-    def blind(self: publisher.Publisher, order: Any, marker: Any, run: Run | None) -> Any:
-        found = closing(self, order, marker, run)
-        return [each for each in found if not isinstance(each, Delete) and (run is None or each.path != run.path)]
-
     async def any_run(tree: Any, path: str) -> Run:
         return Run(path, RunState.OPEN, 0, None, 0)
 
-    monkeypatch.setattr(publisher.Publisher, "_closing", blind)
+    monkeypatch.setattr(publisher, "take_run", lambda *_: None)
+    monkeypatch.setattr(publisher, "take_tokens", lambda *_: None)
     monkeypatch.setattr(publisher, "open_run", any_run)
 
 

@@ -10,18 +10,18 @@ from typing import Any
 
 import pytest
 
-from bookkeeper.metadata.tree import Write
-from bookkeeper.streams import named_segments
+from bookkeeper.errors import RecordRefused
+from bookkeeper.metadata.tree import Create, Write
 from bookkeeper.streams.catalog.locks import LogLock
-from bookkeeper.streams.catalog.staging import sink_path
+from bookkeeper.streams.catalog.sinks import store_marker
 from bookkeeper.streams.formats.segment import SegmentMetadata, Truncation
-from bookkeeper.streams.formats.sink_marker import encode_marker
-from bookkeeper.streams.named_segments import NamedSegments
+from bookkeeper.streams.formats.sink_marker import Marker, State
 from bookkeeper.streams.publishing import publisher
-from bookkeeper.streams.publishing.publisher import Publisher
 from bookkeeper.streams.reading import scan, segment_list
 from bookkeeper.streams.retention import truncation
 from bookkeeper.streams.segments import abandoned
+from bookkeeper.streams.segments import named as named_segments
+from bookkeeper.streams.segments.named import NamedSegments
 from bookkeeper.streams.writing.sender import Sender
 
 from .registry import mutation, returning
@@ -54,29 +54,35 @@ def published_segments_lack_their_last_record(monkeypatch: pytest.MonkeyPatch) -
 
 @mutation(STREAMS)
 def the_marker_is_written_after_the_segments(monkeypatch: pytest.MonkeyPatch) -> None:
-    closing, publish = Publisher._closing, Publisher._publish
+    def afterwards(tx: Any, path: str, marker: Marker) -> None:
+        if marker.state is State.DONE and not marker.parts:
+            _store_separately(tx, path, marker, is_first=False)
+        else:
+            store_marker(tx, path, marker)
 
-    def without(self: Publisher, order: Any, marker: Any, run: Any) -> Any:
-        vars(self)["noted"] = marker
-        return [each for each in closing(self, order, marker, run) if not _is_marker(each)]
+    monkeypatch.setattr(publisher, "store_marker", afterwards)
 
-    async def then(self: Publisher, order: Any, locks: Any) -> Any:
-        done = await publish(self, order, locks)
-        if done is not None and done.streams and vars(self).pop("noted", None) is not None:
-            marker, version = await self.load(order.key.sink)
-            if marker is None or marker.epoch < order.key.epoch:
-                note = await self._marker(order, None, done.streams, 0)
-                assert note is not None
-                path = sink_path(self._namespace, order.key.sink)
-                await self._tree.write(path, encode_marker(note), version if version is not None else -1)
-        return done
 
-    monkeypatch.setattr(Publisher, "_closing", without)
-    monkeypatch.setattr(Publisher, "_publish", then)
+def _store_separately(tx: Any, path: str, marker: Marker, *, is_first: bool) -> None:
+    """Store a marker in a commit of its own, before or after the transaction's, unless that is discarded."""
+    store_marker(tx, path, marker)
+
+    async def commit_in_two() -> None:
+        operations = await tx.operations()
+        markers = [each for each in operations if _is_marker(each)]
+        others = [each for each in operations if not _is_marker(each)]
+        for some in filter(None, (markers, others) if is_first else (others, markers)):
+            try:
+                await tx._tree.commit(some)
+            except RecordRefused as error:
+                tx.refusal = error
+                raise
+
+    tx.commit = commit_in_two
 
 
 def _is_marker(operation: Any) -> bool:
-    return isinstance(operation, Write) and b'"fingerprint"' in operation.data
+    return isinstance(operation, Create | Write) and b'"fingerprint"' in operation.data
 
 
 @mutation(Seeds("streams", calm=True))
@@ -93,15 +99,14 @@ def publishers_ignore_the_lock(monkeypatch: pytest.MonkeyPatch) -> None:
         def check(self) -> None:
             """Nothing."""
 
-    locked = Publisher._locked
+    initialise = publisher._StreamLocks.__init__
 
-    def ignoring(self: Publisher, names: Any, timeout: Any) -> Any:
-        context = copy(self._context)
+    def ignoring(self: Any, context: Any, timeout: Any) -> None:
+        context = copy(context)
         context.new_lock = lambda directory, _role: Unlocked(context.tree, context.runtime, directory, "nobody")
-        other = Publisher(context)
-        return locked(other, names, timeout)
+        initialise(self, context, timeout)
 
-    monkeypatch.setattr(Publisher, "_locked", ignoring)
+    monkeypatch.setattr(publisher._StreamLocks, "__init__", ignoring)
 
 
 @mutation(STREAMS)
@@ -116,26 +121,13 @@ def partly_truncated_segments_are_deleted(monkeypatch: pytest.MonkeyPatch) -> No
 
 @mutation(STREAMS)
 def an_intent_advances_before_its_segments_are_published(monkeypatch: pytest.MonkeyPatch) -> None:
-    publish_part = Publisher._publish_part
+    def early(tx: Any, path: str, marker: Marker) -> None:
+        if marker.next:
+            _store_separately(tx, path, marker, is_first=True)
+        else:
+            store_marker(tx, path, marker)
 
-    async def early(self: Publisher, intent: Any, drafts: Any, locks: Any) -> bool:
-        tree = self._tree
-
-        class Split:
-            limits = tree.limits
-
-            def __getattr__(self, name: str) -> Any:
-                return getattr(tree, name)
-
-            async def commit(self, operations: Sequence[Any]) -> Any:
-                await tree.commit([each for each in operations if _is_marker(each)])
-                return await tree.commit([each for each in operations if not _is_marker(each)])
-
-        other = copy(self)
-        other._tree = Split()
-        return await publish_part(other, intent, drafts, locks)
-
-    monkeypatch.setattr(Publisher, "_publish_part", early)
+    monkeypatch.setattr(publisher, "store_marker", early)
 
 
 @mutation(STREAMS)

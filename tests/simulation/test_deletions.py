@@ -10,11 +10,13 @@ from bookkeeper import RetentionMode, RetentionPolicy, StreamPolicy, WritePolicy
 from bookkeeper.autorecovery import manual
 from bookkeeper.errors import IllegalOpError, LockError, StreamConflictError, StreamNotFoundError
 from bookkeeper.metadata.api import ANY
-from bookkeeper.metadata.transactions import TreeTransaction
-from bookkeeper.streams.catalog.streams import Logs
+from bookkeeper.streams import settings
+from bookkeeper.streams.catalog.deletion import LockedDeletion
+from bookkeeper.streams.catalog.offloads import Offloaded
+from bookkeeper.streams.catalog.renaming import Renaming
 from bookkeeper.streams.clock import ClusterClock
 from bookkeeper.streams.ledgers import StreamLedgers
-from bookkeeper.streams.retention.offloaded import Offloaded, OffloadIndex
+from bookkeeper.streams.retention.offloaded import OffloadIndex
 from bookkeeper.streams.retention.truncation import Truncation
 from bookkeeper.streams.stream import Stream
 from tests.mutations.registry import mutated
@@ -84,10 +86,10 @@ def test_a_policy_is_not_left_for_the_next_stream_of_its_name(slow):
         store = partial(namespace.set_policy, StreamPolicy(EXPIRING), "events")
         delete, rename = partial(namespace.delete, "events"), partial(namespace.rename, "events", "old")
         if slow == "policy":
-            with before(TreeTransaction, "commit", delete), suppress(StreamConflictError):
+            with before(settings, "read_settings", delete), suppress(StreamConflictError):
                 await store()
         else:
-            with before(Logs, slow, store), suppress(LockError):
+            with before(LockedDeletion if slow == "delete" else Renaming, "run", store), suppress(LockError):
                 await (delete() if slow == "delete" else rename())
         await namespace.delete("events", missing_ok=True)
         await namespace.create("events")

@@ -41,7 +41,7 @@ class Race:
         done = await stream.offloads.load()
         for segment in self.rng.sample(segments, len(segments)):  # as parallel tasks finish
             if segment.number not in done:
-                await stream.offloads.add(await write_file(stream, segment, self.archive), stream.records.life)
+                await stream.offloads.add(await write_file(stream, segment, self.archive), stream.records.incarnation)
         if self.rng.random() < 0.5:
             await stream.release_offloaded(segments[:-1])
 

@@ -13,8 +13,8 @@ from bookkeeper.errors import BookKeeperError, LockError, UnsafeOperationError
 from bookkeeper.metadata.api import ANY
 from bookkeeper.metadata.cluster_state.backup_status import request_path
 from bookkeeper.metadata.cluster_state.format_level import raise_format_level
+from bookkeeper.streams.catalog.deletion import LockedDeletion
 from bookkeeper.streams.catalog.receipts import RECEIPT_KEY, Receipt
-from bookkeeper.streams.catalog.streams import Logs
 from bookkeeper.streams.formats.label import Label
 from bookkeeper.streams.retention.policies import encode_policy
 from bookkeeper.streams.settings import StreamSettings
@@ -111,7 +111,7 @@ async def test_a_refused_or_interrupted_deletion_keeps_the_stream(site, monkeypa
         with pytest.raises(LockError):
             await site.ns.delete("refused")
     with monkeypatch.context() as patch, suppress(Died):
-        patch.setattr(Logs, "delete", die)
+        patch.setattr(LockedDeletion, "run", die)
         await site.ns.delete("interrupted")
     await site.restore()
     [doubt] = (await site.admin.roll_forward()).doubts

@@ -38,12 +38,12 @@ from bookkeeper.protocol.availability import decode_availability, encode_availab
 from bookkeeper.restoring.ledgers import HeldLedgers
 from bookkeeper.streams.catalog import receipts
 from bookkeeper.streams.catalog.namespaces import bind
+from bookkeeper.streams.catalog.offloads import Offloaded
 from bookkeeper.streams.formats.binding import Binding, encode_binding
 from bookkeeper.streams.formats.keyed import Codec
-from bookkeeper.streams.named_segments import NamedSegments
 from bookkeeper.streams.publishing import publisher
-from bookkeeper.streams.retention.offloaded import Offloaded
 from bookkeeper.streams.rows.ddl import parse_columns
+from bookkeeper.streams.segments.named import NamedSegments
 from bookkeeper.streams.stream import Stream
 from bookkeeper.topics.acls import Operation
 from bookkeeper.topics.catalog import Topics

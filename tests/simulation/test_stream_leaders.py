@@ -13,7 +13,7 @@ from bookkeeper.errors import BookKeeperError, NoSuchLedgerOnMetadataError, NotO
 from bookkeeper.metadata.api import ANY
 from bookkeeper.metadata.tree import Check, Operation, Write, Written
 from bookkeeper.streams import maintenance
-from bookkeeper.streams.catalog.intents import INTENTS
+from bookkeeper.streams.catalog import layout
 from bookkeeper.streams.catalog.locks import LogLock
 from bookkeeper.streams.catalog.segments import LogHead
 from bookkeeper.streams.policies.writing import WritePolicy
@@ -98,7 +98,8 @@ def test_s17_without_versions_the_chain_has_two_leaders(monkeypatch: pytest.Monk
         anyhow = [
             replace(each, expected=ANY) if isinstance(each, Write) else each
             for each in changes
-            if not isinstance(each, Check) and f"/{INTENTS}/" not in each.path  # deleting an intent is a check too
+            if not isinstance(each, Check)
+            and f"/{layout.INTENTS.name}/" not in each.path  # deleting an intent is a check too
         ]
         return await commit(self, anyhow, **keywords)
 

@@ -12,14 +12,14 @@ import pytest
 
 from bookkeeper.errors import BookKeeperError, ServiceUnavailable
 from bookkeeper.metadata.cluster_state.format_level import mark_new_cluster
-from bookkeeper.streams import removal
+from bookkeeper.streams.catalog import deletion, layout
 from bookkeeper.streams.catalog.namespaces import bind
-from bookkeeper.streams.catalog.paths import SIDE_RECORDS
 from bookkeeper.streams.catalog.receipts import RECEIPT_KEY
 from bookkeeper.streams.formats.binding import Binding, encode_binding
 from bookkeeper.topics import changes, deletions
 from bookkeeper.topics.requests import NewTopic, TopicRequests
 from bookkeeper.topics.topic import described_topic
+from tests.mutations.registry import returning
 from tests.simulator.checkers.history import Violation
 from tests.simulator.workloads.simulation import Died
 from tests.simulator.workloads.streams.base import namespace_of
@@ -191,10 +191,10 @@ class Race:
         """Without any maintenance, no record or ledger of a deleted stream remains."""
         ns, metadata = self.site.ns, self.s.metadata
         streams = [name async for name in ns.list(recursive=True)]
-        for kind in SIDE_RECORDS:
-            listing = await ns.context.tree.children(f"/ns/{kind.directory}")
+        for kind in layout.PER_STREAM_DIRECTORIES:
+            listing = await ns.context.tree.children(f"/ns/{kind.name}")
             if unused := {*map(kind.stream_of, listing.names if listing else ())}.difference(streams):
-                raise Violation(f"{kind.directory} still has records of {unused}")
+                raise Violation(f"{kind.name} still has records of {unused}")
         used = {segment.ledger_id for name in streams for segment in (await ns.info(name)).segments}
         ledgers = {each for each in metadata.ledger_ids() if RECEIPT_KEY not in metadata.current(each).custom_metadata}
         if ledgers != used:
@@ -207,6 +207,6 @@ def run_case(case):
         for module in changes, deletions:
             patch.setattr(module, "CHUNK", 2)
         if case.operation == "delete under locks":
-            patch.setattr(removal, "MAX_RECORDS", 0)
+            patch.setattr(deletion, "_contents_if_idle", returning(None))
         settings = {"gcWaitTime": 100_000, "flushInterval": 100_000}
         return play(lambda s: Race(s, case).run(patch), seed=case.seed, bookies=3, settings=settings)

@@ -4,7 +4,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from bookkeeper import Position
-from bookkeeper.streams.retention.offloaded import Offloaded
+from bookkeeper.streams.catalog.offloads import Offloaded
 from bookkeeper.streams.stream import Stream
 
 
@@ -38,7 +38,7 @@ async def offload(ns, name, archive, numbers, *, release=True, **options):
     segments = [each for each in (await ns.info(name)).segments if each.number in numbers]
     copies = [await write_file(stream, each, archive, **options) for each in segments]
     for copy in copies:
-        await stream.offloads.add(copy, stream.records.life)
+        await stream.offloads.add(copy, stream.records.incarnation)
     if release:
         await stream.release_offloaded(segments)
     return copies

@@ -1,5 +1,8 @@
 """Streams with many segments, made in the metadata store only."""
 
+from functools import partial
+
+from bookkeeper.metadata.transactions import transact
 from bookkeeper.streams.catalog.receipts import RECEIPT_KEY
 from bookkeeper.streams.formats.sink_marker import PublishKey
 from bookkeeper.streams.publishing.drafts import SegmentDraft, place
@@ -17,7 +20,8 @@ async def add_segments(namespace, name, count, *, at_once=2000):
     for first in range(0, count, at_once):
         store = await segment_store(namespace, name)
         drafts = [SegmentDraft(10**9 + n, 1, 0, 0) for n in range(first, min(first + at_once, count))]
-        await namespace.context.tree.commit(await store.attach(place(await store.load(), drafts, 1)))
+        segments = place(await store.load(), drafts, 1)
+        await transact(namespace.context.tree, partial(store.attach, segments=segments))
 
 
 async def publish_batch(namespace, name, epoch, **options):

@@ -16,8 +16,8 @@ from bookkeeper.streams.catalog.paths import completed_name
 from bookkeeper.streams.catalog.streams import LogRecords, Logs
 from bookkeeper.streams.formats.segment import SegmentMetadata, decode_segment, encode_segment
 from bookkeeper.streams.ledgers import Replication, StreamLedgers
-from bookkeeper.streams.named_segments import NamedSegments
 from bookkeeper.streams.segments.listing import CODEC, SegmentList
+from bookkeeper.streams.segments.named import NamedSegments
 from bookkeeper.streams.segments.store import SegmentStore, StreamState
 from bookkeeper.streams.segments.windows import Focus
 from bookkeeper.types import DigestType

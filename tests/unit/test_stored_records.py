@@ -44,18 +44,19 @@ from bookkeeper.streams import producer_state
 from bookkeeper.streams.catalog import staging
 from bookkeeper.streams.catalog import truncation_mark as mark
 from bookkeeper.streams.catalog.intents import Intent
-from bookkeeper.streams.catalog.namespaces import NamespaceSettings, settings_path
 from bookkeeper.streams.catalog.paths import LogPaths
+from bookkeeper.streams.catalog.settings import NamespaceSettings, settings_path
+from bookkeeper.streams.catalog.subscribers import SubscriberChange
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.format_check import FormatCheck
 from bookkeeper.streams.formats import label
 from bookkeeper.streams.formats import sink_marker as marker
 from bookkeeper.streams.formats.segment import SegmentMetadata, encode_segment
-from bookkeeper.streams.reading.subscriptions import SubscriberChange
 from bookkeeper.streams.retention import offloaded
 from bookkeeper.topics import access_lists, acls, credentials, lists, members, parts, tables, topic, topic_list
 from bookkeeper.types import LedgerState
 from tests.support.bookie import METADATA_URI, init_cluster
+from tests.support.deleting import write_mark as write_mark_of_stream
 
 B = "b:1"
 DIRECTORIES = Directories(("d",), ("d",), ("d",))
@@ -268,13 +269,13 @@ async def test_truncation_mark(driver):
     await driver.tree.make(path := paths.truncation((await driver.tree.get(paths.root)).write_id))
     plain = mark.Mark(path, DLSN(2, 1, 0), -1)
     full = mark.Mark(path, DLSN(4, 0, 0), -1, 3, DLSN(3, 0, 0), DLSN(2, 5, 1).tagged(0), ((4, 9),))
-    assert plain.write().data == b'{"before":"AQAAAAAAAAACAAAAAAAAAAEAAAAAAAAAAA==","v":1}'
-    assert full.write().data == (
+    assert mark._encode(plain) == b'{"before":"AQAAAAAAAAACAAAAAAAAAAEAAAAAAAAAAA==","v":1}'
+    assert mark._encode(full) == (
         b'{"before":"AQAAAAAAAAAEAAAAAAAAAAAAAAAAAAAAAA==","deleted":"AQAAAAAAAAACAAAAAAAAAAUAAAAAAAAAAQ==",'
         b'"deleted_tag":0,"discarded":"AQAAAAAAAAADAAAAAAAAAAAAAAAAAAAAAA==","seen":[[4,9]],"superseded":3,"v":1}'
     )
     for written in (plain, full):
-        await driver.tree.commit([written.write()])
+        await write_mark_of_stream(driver.tree, written)
         found = await mark.read_mark(driver.tree, paths)
         assert (replace(found, version=-1), found.deleted.tag) == (written, written.deleted.tag)
 
@@ -283,7 +284,7 @@ async def test_offload_index(driver):
     await driver.tree.make((paths := LogPaths("/ns", "s")).root)
     index, segment = offloaded.OffloadIndex(driver.tree, paths), SegmentMetadata(ledger_id=7, first_txid=1, number=1)
     await index.add(copy := offloaded.Offloaded(segment, 1, 2, 3, 4, "s3://é", 5, "x"))
-    assert await stored(driver, f"{paths.offload(await index.life())}/000000000000000001") == (
+    assert await stored(driver, f"{paths.offload(await index.incarnation())}/000000000000000001") == (
         b'{"bytes":3,"entries":2,"file_bytes":5,"rows":4,"segment":%s,"sequence_id":1,"sums":"x",'
         b'"uri":"s3://\\u00e9","v":1}' % json.dumps(encode_segment(segment).decode()).encode()
     )
@@ -306,9 +307,11 @@ async def test_settings(driver):
 
 async def test_staging_run(driver):
     for name, query, text in ("a", None, b"null"), ("b", "q", b'"q"'):
-        run = await staging.begin_run(driver.tree, "/sink", 3, name, query, 5)
-        assert await stored(driver, run.path) == b'{"query":%s,"state":"open","time":5,"v":1}' % text
-        assert await staging.load_run(driver.tree, run.path) == run
+        path = staging.run_path("/sink", 3, name)
+        await staging.begin_run(driver.tree, path, query, 5)
+        assert await stored(driver, path) == b'{"query":%s,"state":"open","time":5,"v":1}' % text
+        run = await staging.load_run(driver.tree, path)
+        assert (run.epoch, run.name, run.query, run.time) == (3, name, query, 5)
 
 
 def test_sink_marker():

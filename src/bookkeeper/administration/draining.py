@@ -18,10 +18,10 @@ from ..client.client import BookKeeper
 from ..errors import BookKeeperError, ConfigurationError, NoSuchLedgerOnMetadataError, StreamNotFoundError
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..runtime.concurrency import gather_bounded
+from ..streams.catalog.intents import read_intents
 from ..streams.ledgers import is_marked, replaceable_read_only
 from ..streams.maintenance import RECOVERED_AT_ONCE
 from ..streams.namespaces.discovery import find_namespaces
-from ..streams.segments.orphans import read_intents
 from ..streams.segments.windows import NEWEST
 from ..streams.stream import Stream
 from ..types import BookieId

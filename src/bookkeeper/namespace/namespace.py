@@ -17,7 +17,7 @@ from __future__ import annotations
 from functools import cached_property
 from typing import TYPE_CHECKING
 
-from ..streams.catalog.paths import KAFKA
+from ..streams.catalog import layout
 from ..streams.guards import Guards
 from ..streams.operations import Streams
 from ..streams.restore_gate import RollForward
@@ -49,7 +49,7 @@ class Namespace(Streams):
             await finish_unattended(self)
 
     async def _sweep_topics(self) -> None:
-        if await self.context.tree.get(f"{self.path}/{KAFKA}") is not None:
+        if await self.context.tree.get(layout.KAFKA.below(self.path)) is not None:
             await self._list_sweeper.sweep()
 
     @cached_property

@@ -7,20 +7,20 @@ from contextlib import suppress
 from itertools import chain as flatten
 
 from ..errors import StreamStateError
-from ..metadata.tree import Check, Create, Delete, Operation, Write
+from ..metadata.transactions import TreeTransaction, transact
+from ..metadata.tree import Check
 from ..runtime.concurrency import gather_bounded
-from ..streams.catalog.compaction_ledgers import Leftovers
+from ..streams.catalog import restores
+from ..streams.catalog.compaction_ledgers import CompactionLedgers
+from ..streams.catalog.offloads import decode_offloaded
 from ..streams.catalog.pages import is_page
-from ..streams.catalog.paging import create_pages
-from ..streams.catalog.paths import completed_name, encode_number
-from ..streams.catalog.truncation_mark import NOWHERE, load_mark
+from ..streams.catalog.truncation_mark import NOWHERE
 from ..streams.dlsn import DLSN
 from ..streams.formats.label import Action
-from ..streams.formats.segment import SegmentMetadata, Truncation, encode_segment
+from ..streams.formats.segment import SegmentMetadata, Truncation
 from ..streams.ledgers import is_unused, stores
 from ..streams.policies.compaction import CompactionPolicy
 from ..streams.reading.segment_list import retained
-from ..streams.retention.offloaded import decode_offloaded
 from ..streams.segments.listing import CODEC, SegmentList
 from ..streams.segments.tags import ledger_ids
 from ..streams.stream import Stream
@@ -85,7 +85,7 @@ class Adoption:
         unchanged, last = set(stored), max((each.last_number for each in stored if each.completed), default=0)
         changed = [each for each in chain.segments if each not in unchanged]
         if any(each.survivors for each in changed):
-            await self._tree.make(self._paths.compaction)
+            await restores.note_compacted(self._tree, self._paths)
         for segment in (each for each in changed if each.number <= last):
             await self._store([segment], await self._list.named())
         if appended := [each for each in changed if each.number > last]:
@@ -132,27 +132,24 @@ class Adoption:
         listed = [*flatten.from_iterable(old.values())]
         before = [each for each in listed if each.number < first and each.completed]
         new = [*before, *segments, *(each for each in listed if each.number > last)]
-        changes: list[Operation] = [self._guard, *(Delete(paths.segment(name)) for name in old)]
-        if any(map(is_page, old)) or segments[0].survivors:
-            changes += create_pages(paths, new)
-        else:
-            changes += [Create(paths.segment(completed_name(each.number)), encode_segment(each)) for each in new]
         used = {None, *(each.stored_ledger_id for each in new)}
         replaced = [each for each in listed if each.stored_ledger_id not in used]
-        if replaced and segments[0].survivors:
-            leftovers, ledgers = (
-                Leftovers(self._tree, paths, self._stream.context.ledgers),
-                self._stream.context.ledgers,
-            )
-            changes.append(leftovers.replaced(replaced, ledgers.wall_ms(), CompactionPolicy().grace))
-        if extends:
-            changes += [
-                Write(paths.segments, encode_number(max(last, records.max_segment.value)), records.max_segment.version),
-                Write(paths.max_txid, encode_number(max(segments[-1].last_txid, records.max_txid.value))),
-            ]
-        if records.allocation.value in used - {None}:
-            changes.append(Write(paths.allocation, b""))
-        await self._tree.commit(changes)
+        is_compacted = bool(segments[0].survivors)
+        ledgers = self._stream.context.ledgers
+        now_ms = ledgers.wall_ms()
+
+        async def store(tx: TreeTransaction) -> None:
+            restores.require_guard(tx, self._guard)
+            restores.replace_segments(tx, paths, old, new, as_pages=is_compacted or any(map(is_page, old)))
+            if replaced and is_compacted:
+                tracked = CompactionLedgers(self._tree, paths, ledgers)
+                tracked.add_replaced(tx, replaced, now_ms, CompactionPolicy().grace)
+            if extends:
+                restores.raise_counters(tx, records, newest=segments[-1])
+            if records.allocation.value in used - {None}:
+                restores.clear_allocation(tx, paths)
+
+        await transact(self._tree, store)
         for each in () if segments[0].survivors else replaced:
             if each.ledger_id not in self.unsettled:
                 await (await self._ledgers.get(each.ledger_id)).delete(is_unused)
@@ -236,8 +233,8 @@ class Adoption:
         overwrites = [
             one.segments[0].number for one in self._lineage.sightings if one.label.overwrites and one.segments
         ]
-        if overwrites and (mark := await load_mark(self._tree, self._paths)).superseded < overwrites[-1]:
-            await self._tree.commit([self._guard, mark.overwritten(overwrites[-1])])
+        if overwrites:
+            await restores.repeat_overwrite(self._tree, self._paths, overwrites[-1], self._guard)
         if starts or overwrites or any(each.survivors for each in changed):
             await truncation.truncate(max(starts, default=NOWHERE), discard=False)
 

@@ -13,8 +13,8 @@ from ..metadata.cluster_state.backup_file import Cluster, Cookie, Header, Ledger
 from ..metadata.formats.ledger import parse
 from ..metadata.stores.id_blocks import BLOCK_BITS
 from ..record_format import RecordFormat, Style
+from ..streams.catalog import layout
 from ..streams.catalog.pages import segment_records
-from ..streams.catalog.paths import IDENTIFIER
 from ..streams.formats.segment import Truncation, decode_segment
 from ..streams.ledgers import MARK
 
@@ -118,7 +118,7 @@ def summarise(lines: Iterable[Line], uri: str) -> tuple[Baseline, set[int]]:
 
 
 def _add_node(baseline: Baseline, named: set[int | None], node: TreeNode) -> None:
-    path, is_stream, rest = node.path.partition(f"/{IDENTIFIER}")
+    path, is_stream, rest = node.path.partition(f"/{layout.STREAM_ROOT}")
     if node.path == node.namespace:
         baseline.namespaces.append(node.path)
     elif match := _TOKEN.search(node.path):

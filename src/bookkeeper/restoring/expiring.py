@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from ..errors import StreamError
 from ..runtime.concurrency import gather_bounded
-from ..streams.catalog.namespaces import NamespaceSettings
+from ..streams.catalog.settings import NamespaceSettings
 from ..streams.operations import Streams
 from ..streams.retention.choice import RetentionPolicy
 from ..streams.retention.policies import decode_policy

@@ -13,9 +13,9 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from ..metadata.stores.id_blocks import BLOCK_BITS
+from ..streams.catalog.offloads import decode_offloaded
 from ..streams.formats.label import Action, Kind, Label, StreamLabel, as_written
 from ..streams.formats.segment import SegmentMetadata, decode_segment
-from ..streams.retention.offloaded import decode_offloaded
 from ..streams.segments.tags import ledger_ids
 from .baseline import Baseline, SavedStream
 

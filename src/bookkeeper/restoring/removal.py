@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from ..errors import NoSuchLedgerOnMetadataError, NoSuchRecord, StreamNotFoundError
+from ..errors import NoSuchLedgerOnMetadataError, StreamNotFoundError
 from ..metadata.tree import Check
+from ..metadata.versions import Version
+from ..streams.catalog.restores import evict_clients
 from ..streams.context import NamespaceContext
 from ..streams.ledgers import MARK, LedgerCheck, StreamLedgers
 from ..streams.retention.policies import StreamPolicy
@@ -31,6 +33,10 @@ class DeferredLedgers(StreamLedgers):
             self._deferred.add(ledger_id)
         return True
 
+    async def delete_released(self, ledger_id: int, creator_id: bytes, version: Version | None) -> bool:  # noqa: ARG002
+        self._deferred.add(ledger_id)
+        return False
+
     async def fence(self, ledger_id: int) -> None:
         """The survey has fenced the backup's open segments."""
 
@@ -39,9 +45,5 @@ async def remove_stream(context: NamespaceContext, name: str, guard: Check) -> N
     """Delete a stream of the backup. `guard` fails once another stream may have been given its name."""
     with suppress(StreamNotFoundError):
         stream = await Stream.load(context, name)
-        await context.tree.commit([guard])
-        for path, node in await context.logs._below(stream.paths) or ():
-            if node.session:  # readers do not wait for a restore, and must not hold it up
-                with suppress(NoSuchRecord):
-                    await context.tree.delete(path)
+        await evict_clients(context.tree, stream.paths, guard)
         await stream.delete(await stream.lock(LOCK_SECONDS))

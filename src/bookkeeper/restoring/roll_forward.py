@@ -40,7 +40,9 @@ from ..metadata.tree import Check
 from ..runtime.concurrency import gather_bounded
 from ..streams.catalog import receipts
 from ..streams.catalog.locks import LogLock
-from ..streams.catalog.namespaces import CLUSTER, NamespaceSettings, bind, resolve
+from ..streams.catalog.namespaces import resolve
+from ..streams.catalog.restores import request_rebuild_of_transactions, restore_binding
+from ..streams.catalog.settings import NamespaceSettings
 from ..streams.dlsn import DLSN
 from ..streams.errors import SegmentFormatError
 from ..streams.formats.binding import Binding, encode_binding
@@ -288,7 +290,7 @@ class _Attempt:
         }
         for path, namespace in self._namespaces.items():
             if path in used or await self._tree.get(namespace.context.notices.root) is not None:
-                await self._tree.make(namespace.context.notices.root)
+                await request_rebuild_of_transactions(self._tree, path)
                 try:
                     await complete_notices(namespace)
                 except BookKeeperError as error:
@@ -346,9 +348,8 @@ class _Attempt:
             try:
                 await resolve(tree, path)
             except NamespaceNotBoundError:
-                await tree.make(f"{path}/{CLUSTER}")
-                await tree.write(f"{path}/{CLUSTER}", (await self._client.context.driver.instance_id() or "").encode())
-                await bind(tree, path, encode_binding(Binding.to(self._baseline.uri)))
+                instance_id = await self._client.context.driver.instance_id()
+                await restore_binding(tree, path, encode_binding(Binding.to(self._baseline.uri)), instance_id or "")
         return {
             path: RestoredTopics(self._namespaces[path], some, decisions.get(path, ()), self._baseline)
             for path, some in grouped.items()

@@ -6,12 +6,11 @@ Write ids order the versions of one record. A rename or restore starts another r
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 from itertools import filterfalse
 from typing import Any
 
-from ..errors import RecordExists
-from ..streams.catalog.namespaces import NamespaceSettings, settings_path
+from ..streams.catalog.settings import NamespaceSettings, settings_path
+from ..streams.catalog.streams import assign_topic_mark
 from ..streams.context import NamespaceContext
 from ..streams.formats.label import Action, Kind, Label
 from ..streams.retention import policies
@@ -65,8 +64,7 @@ async def prepare_stream(context: NamespaceContext, lineage: Lineage, baseline: 
     if wanted != own:
         await NamespaceSettings(context.tree, context.path).put(wanted, stream=name)
     if lineage.topic_mark is not None and stream.records.topic_mark is None:
-        with suppress(RecordExists):
-            await context.tree.create(stream.paths.topic, lineage.topic_mark.encode("latin-1"))
+        await assign_topic_mark(context.tree, stream.paths, lineage.topic_mark.encode("latin-1"))
     changes = [each for each in lineage.decided(Action.SETTINGS) if not _is_of_subscriber(each)]
     if any(lacks_settings(baseline, lineage, each) for each in changes):
         notes.repeated.add(f"changed the settings of stream {name} in {context.path}")

@@ -7,15 +7,15 @@ All its segments and its marker are then restored, and otherwise none of them, s
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 
-from ..errors import NoSuchRecord, RecordExists
 from ..metadata.tree import RecordTree
 from ..runtime.concurrency import gather_bounded
-from ..streams.catalog.staging import Run, RunState, encode_run, part_path, run_path, sink_path
+from ..streams.catalog.restores import delete_restored_token, restore_marker, restore_run
+from ..streams.catalog.sinks import sink_path
+from ..streams.catalog.staging import Run, RunState, run_path
 from ..streams.formats.label import Kind, Label, LedgerLabel
-from ..streams.formats.sink_marker import Marker, State, decode_marker, encode_marker
+from ..streams.formats.sink_marker import Marker, State, decode_marker
 from .baseline import Baseline
 from .ledgers import HeldLedgers
 from .lineages import sightings_of
@@ -64,8 +64,7 @@ async def restore_sinks(
     newest, plans = dict(stored), dict[str, Label]()
     for label in committed:
         for token in filter(None, (baseline.tokens.get(each.id) for each in label.ledgers)):
-            with suppress(NoSuchRecord):
-                await tree.delete(token)
+            await delete_restored_token(tree, token)
         if (marker := _marker(label.marker)) is None:
             continue
         if label.parts:
@@ -77,9 +76,8 @@ async def restore_sinks(
             await _restore_plan(tree, ledgers, plans[marker.run], marker)
             newest[path] = replace(marker, staged=None)  # its tokens are gone
         if newest[path] != stored.get(path):
-            await tree.make(path)
             # A receipt's targets lack the names that its streams were given later.
-            await tree.write(path, encode_marker(replace(newest[path], targets=None)))
+            await restore_marker(tree, path, replace(newest[path], targets=None))
 
 
 def _supersedes(new: Marker, old: Marker | None, after_backup: bool) -> bool:
@@ -98,8 +96,4 @@ async def _restore_plan(tree: RecordTree, ledgers: HeldLedgers, plan: Label, mar
 
     await gather_bounded(adopt, plan.ledgers[1:], LEDGERS_AT_ONCE)
     run = Run(run_path(_path(plan), marker.epoch, marker.run), RunState.TAKEN, marker.time, marker.query, 0)
-    await tree.make(run.path)
-    await tree.write(run.path, encode_run(run))
-    for number, part in enumerate(plan.parts or ()):
-        with suppress(RecordExists):
-            await tree.create(part_path(run.path, number), part.encode())
+    await restore_run(tree, run, [part.encode() for part in plan.parts or ()])

@@ -15,12 +15,11 @@ from typing import NamedTuple
 from ..errors import IncorrectParameterError, NotOwnerError, StreamError
 from ..runtime.concurrency import AT_ONCE, gather_bounded
 from ..streams.catalog.paths import LogPaths
+from ..streams.catalog.subscribers import StoredSubscribers
 from ..streams.context import NamespaceContext
 from ..streams.dlsn import DLSN
 from ..streams.formats.label import Action, Label
-from ..streams.formats.segment import SegmentMetadata
 from ..streams.reading.starts import EARLIEST
-from ..streams.reading.subscriptions import Subscriptions
 from .baseline import Baseline
 from .lineages import Lineage
 from .report import Notes
@@ -119,9 +118,9 @@ class RestoredSubscribers:
     async def _restore(self, stream: str, subscriber: str, changes: Sequence[_Change]) -> str | None:
         """Apply a subscriber's changes. Return what was done for the report, if anything."""
         paths = self._context.logs.paths(stream)
-        subscriptions = Subscriptions(self._context.tree, paths, _no_segments)
+        subscribers = StoredSubscribers(self._context.tree, paths)
         exists = await self._context.tree.get(paths.subscriber(subscriber), fresh=True) is not None
-        old = _State(exists, await subscriptions.get(subscriber))
+        old = _State(exists, await subscribers.position(subscriber))
         new = old
         for change in changes:
             new = change.applied_to(new)
@@ -129,16 +128,11 @@ class RestoredSubscribers:
             return None
         if not new.exists:
             with suppress(NotOwnerError):  # a reader has added it again
-                await subscriptions.delete(subscriber)
+                await subscribers.delete(subscriber)
                 return "deleted"
             return None
         if new.position is None:
-            await self._context.tree.make(paths.subscriber(subscriber))
+            await subscribers.add(subscriber)
         else:
-            await subscriptions.commit(subscriber, new.position)
+            await subscribers.store(subscriber, new.position)
         return "moved" if old.exists else "added"
-
-
-async def _no_segments(_position: DLSN | None) -> Sequence[SegmentMetadata]:
-    """Stored positions have no tags, so they need no segments."""
-    return ()

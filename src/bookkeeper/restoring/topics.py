@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from ..runtime.concurrency import gather_bounded
-from ..streams.catalog.namespaces import NamespaceSettings
+from ..streams.catalog.settings import NamespaceSettings
 from ..streams.formats.label import Action, Label
 from ..streams.operations import Streams
 from ..topics.catalog import CONCURRENT_STREAMS, MAX_PARTITIONS, Topics

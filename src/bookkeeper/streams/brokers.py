@@ -8,7 +8,7 @@ from typing import NamedTuple
 from ..errors import StreamMetadataError
 from ..metadata.tree import RecordTree
 from ..record_format import RecordFormat
-from .catalog.paths import KAFKA
+from .catalog import layout
 
 SEQUENCE_DIGITS = 10
 
@@ -73,7 +73,7 @@ def age_rank(path: str) -> str:
 
 
 def brokers_directory(namespace: str) -> str:
-    return f"{namespace}/{KAFKA}/brokers"
+    return f"{layout.KAFKA.below(namespace)}/brokers"
 
 
 async def registered_brokers(

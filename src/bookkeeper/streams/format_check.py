@@ -10,7 +10,7 @@ from ..client.client import BookKeeper
 from ..errors import ConfigurationError
 from ..metadata.cluster_state.format_level import FORMAT_LEVEL, NO_LEVEL, raise_format_level, read_format_level
 from ..metadata.tree import RecordTree
-from .catalog.paths import KAFKA
+from .catalog import layout
 from .namespaces.discovery import find_namespaces
 
 PROFILES = ".profiles"
@@ -71,7 +71,7 @@ async def checked_format_level(
 async def _any_has_versioned_records(namespaces: list[tuple[RecordTree, str]]) -> bool:
     """Return whether a namespace has records whose format depends on the level: Kafka's metadata, or profiles."""
     for tree, path in namespaces:
-        for directory in (KAFKA, PROFILES):
+        for directory in (layout.KAFKA.name, PROFILES):
             listing = await tree.children(f"{path}/{directory}", fresh=True)
             if listing is not None and listing.names:
                 return True

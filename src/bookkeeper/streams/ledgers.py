@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from copy import copy
 from dataclasses import dataclass, field, replace
 from typing import Self
@@ -16,9 +16,11 @@ from ..client.deletion import fence_segment
 from ..client.placement.machines import usable
 from ..client.reader import LedgerReader
 from ..client.writer import LedgerAdvWriter, LedgerWriter
-from ..errors import BKError, NoSuchEntryError, NoSuchLedgerError, NoSuchLedgerOnMetadataError
+from ..errors import BKError, NoSuchEntryError, NoSuchLedgerError, NoSuchLedgerOnMetadataError, VersionConflict
+from ..metadata.api import Versioned
 from ..metadata.ledger_metadata import STREAM_MARK, LedgerMetadata
-from ..metadata.update import remove_ledger
+from ..metadata.update import remove_ledger, update_ledger
+from ..metadata.versions import Version
 from ..types import BookieId, DigestType, Quorums, WriteFlag
 from .clock import ClusterClock
 from .formats.segment import FIRST_NUMBERED, SegmentMetadata
@@ -32,7 +34,8 @@ MAX_TRAILING_CONTROLS = 8
 """Control entries that may follow a segment's last user record."""
 
 MARK = STREAM_MARK
-"""The key in a ledger's custom metadata that ties it to its intent record (`intents`) or staging token."""
+"""The key in a ledger's custom metadata that ties it to its intent record (`catalog.intents`) or staging token.
+Its value is the *creator's id*, a random id of the client."""
 
 LedgerCheck = Callable[[LedgerMetadata], bool]
 """Checks a ledger's metadata before deletion, since an application may have created another ledger with its id."""
@@ -219,7 +222,23 @@ class StreamLedgers:
 
     async def fresh_metadata(self, ledger_id: int) -> LedgerMetadata:
         """Return a ledger's up-to-date metadata. Later reads by this client are at least as new."""
-        return (await self._client.get_versioned_metadata(ledger_id, fresh=True)).value
+        return (await self.versioned_metadata(ledger_id)).value
+
+    async def versioned_metadata(self, ledger_id: int) -> Versioned[LedgerMetadata]:
+        """Like `fresh_metadata`, with the record's version."""
+        return await self._client.get_versioned_metadata(ledger_id, fresh=True)
+
+    async def add_mark(self, ledger_id: int) -> None:
+        """Store this client's random id in a ledger that has no creator's id, such as Java's, if it still exists."""
+
+        def with_mark(record: LedgerMetadata) -> LedgerMetadata:
+            return replace(record, custom_metadata={**record.custom_metadata, MARK: self.mark.encode()})
+
+        store = self._client.context.driver.ledgers
+        with suppress(NoSuchLedgerOnMetadataError):
+            found = await self.versioned_metadata(ledger_id)
+            update = update_ledger(store, ledger_id, found, lambda record: not is_marked(record), with_mark)
+            await self._client._metadata(update, ledger_id)
 
     async def size(self, ledger_id: int) -> int:
         """Return the length of a closed ledger in bytes; 0 if it was deleted."""
@@ -251,6 +270,24 @@ class StreamLedgers:
             return True
         self.check_open()
         return await client._metadata(remove_ledger(client.context.driver.ledgers, ledger_id, check), ledger_id)
+
+    async def delete_released(self, ledger_id: int, creator_id: bytes, version: Version | None) -> bool:
+        """Delete a ledger of a deleted stream, given the version of its metadata. Return False if it must stay for now.
+
+        A ledger whose metadata has changed since is deleted only if it still has this creator's id.
+        """
+        store = self._client.context.driver.ledgers
+
+        async def remove() -> None:
+            if version is not None:
+                with suppress(VersionConflict):
+                    await store.remove(ledger_id, version)
+                    return
+            await remove_ledger(store, ledger_id, marked_with(creator_id))
+
+        self.check_open()
+        await self._client._metadata(remove(), ledger_id)
+        return True
 
     async def fence(self, ledger_id: int) -> None:
         """Fence the writer of a segment that is about to be deleted. It may not know that it has lost the lock."""

@@ -15,6 +15,8 @@ from functools import partial
 
 from ..errors import BookKeeperError, StreamNotFoundError
 from ..runtime import guarded
+from .catalog import layout
+from .catalog.records import create_if_missing
 from .compaction.compactor import Compacted
 from .context import NamespaceContext
 from .publishing.collecting import Collected, Collector
@@ -25,8 +27,6 @@ from .segments.orphans import OrphanCollector, Orphans
 from .stream import Stream
 
 log = logging.getLogger(__name__)
-
-LEADER = ".config/leader"
 
 RESTORE_RETRY_SECONDS = 5.0
 
@@ -127,8 +127,8 @@ async def _is_segment(context: NamespaceContext, name: str, ledger_id: int) -> b
 
 async def lead(context: NamespaceContext, round_: Callable[[], Awaitable[Maintained]], interval: float) -> None:
     """Compete for the maintenance lock until cancelled, and call `round_` every `interval` seconds while holding it."""
-    directory = f"{context.path}/{LEADER}"
-    await context.tree.make(directory)
+    directory = layout.MAINTENANCE_LOCK.below(context.path)
+    await create_if_missing(context.tree, directory)
     while True:
         with guarded("maintenance of streams"):
             try:

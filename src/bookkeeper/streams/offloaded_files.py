@@ -16,6 +16,7 @@ from itertools import takewhile
 from .archive.errors import ArchiveError, OffloadedFilesError
 from .archive.layout import FileOwner
 from .archive.reading import delete_file, read_identity
+from .catalog.offloads import Offloaded, encode_offloaded
 from .catalog.streams import LogRecords
 from .context import NamespaceContext
 from .dlsn import DLSN
@@ -24,7 +25,6 @@ from .formats.segment import SegmentMetadata, Truncation
 from .reading.archived import differs_from_ledger, file_contents, ledger_contents
 from .reading.history import History
 from .retention.choice import OffloadedFiles
-from .retention.offloaded import Offloaded, encode_offloaded
 from .segments.tags import issued
 from .settings import policy_of
 
@@ -124,11 +124,11 @@ class StreamFiles:
 
         The newest goes first. Files of earlier releases, which the user must delete, thus do not hold up later ones.
         """
-        life = self._records.life
-        async with aclosing(self._index.hidden(life)) as hidden:
+        incarnation = self._records.incarnation
+        async with aclosing(self._index.hidden(incarnation)) as hidden:
             async for copy in hidden:
                 await self._delete(copy)
-                await self._index.remove(life, copy.segment.number)
+                await self._index.remove(incarnation, copy.segment.number)
                 log.info("stream %s: deleted the offloaded file %s", self._name, copy.uri)
 
     async def _delete(self, copy: Offloaded, *, dry_run: bool = False) -> None:
@@ -164,6 +164,6 @@ class StreamFiles:
         """Try the newest file, and each one that lacks this cluster's name."""
         owner = await self.owner()
         for number in numbers:
-            copy = await self._index.record(self._records.life, number)
+            copy = await self._index.record(self._records.incarnation, number)
             if copy is not None and (number == numbers[-1] or owner.file_name(copy.segment) not in copy.uri):
                 await self._delete(copy, dry_run=True)

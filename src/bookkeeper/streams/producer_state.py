@@ -13,9 +13,11 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 
 from ..errors import BKError, NoSuchEntryError, NoSuchLedgerError, StreamMetadataError, StreamStateError
-from ..metadata.tree import Create, Node, Operation, Write
+from ..metadata.transactions import TreeTransaction
+from ..metadata.tree import Node
 from ..record_format import RecordFormat, Style
 from .catalog.paths import LogPaths
+from .catalog.streams import store_producer_state
 from .clock import UNKNOWN
 from .context import NamespaceContext
 from .errors import CorruptEntryError
@@ -69,31 +71,38 @@ class StoredProducers:
             needed = segment.last_number
         else:
             return state.encode()
-        copy = (await self._read_copy())[1] if needed else None
+        copy = await self._read_copy() if needed else None
         return b64decode(copy.snapshot) if copy is not None and copy.segment >= needed else None
 
-    async def preserve(self, doomed: Sequence[SegmentMetadata], later: Sequence[SegmentMetadata]) -> list[Operation]:
-        """Return the operations to commit before the ledgers of consecutive segments are deleted. `later` are some of
-        the segments that stay. Raises `StreamStateError` while a state that may be needed cannot be read."""
+    async def preserve(
+        self, tx: TreeTransaction, doomed: Sequence[SegmentMetadata], later: Sequence[SegmentMetadata]
+    ) -> bool:
+        """Update the copy before the ledgers of consecutive segments are deleted, and return whether it has changed.
+
+        `later` are some of the segments that stay. Raises `StreamStateError` while a state that may be needed cannot be
+        read.
+        """
         if _newest_with_state([each for each in later if each.completed]):  # recovery drops an open one that is empty
-            return []
-        node, copy = await self._read_copy()
+            return False
+        copy = self._decode_copy(await tx.get(self._paths.producers))
         covered, last = 0 if copy is None else copy.segment, doomed[-1].last_number
         if (segment := _newest_with_state(doomed)) is not None and segment.last_number > covered:
             if (state := await self._replay_doomed(segment)) is None:
-                return []
+                return False
             state.shorten(SAVED_PRODUCERS, DETAILED_PRODUCERS)
             data = _FORMAT.encode(_Copy(last, b64encode(state.encode()).decode()))
         elif copy is not None and doomed[0].number - 1 <= covered < last:
             data = _FORMAT.encode(copy._replace(segment=last))
         else:
-            return []
-        path = self._paths.producers
-        return [Create(path, data) if node is None else Write(path, data, node.version)]
+            return False
+        store_producer_state(tx, self._paths, data)
+        return True
 
-    async def _read_copy(self) -> tuple[Node | None, _Copy | None]:
-        node = await self._context.tree.get(path := self._paths.producers, fresh=True)
-        return node, None if node is None else _FORMAT.decode_or_none(node.data, warn_about=path)
+    async def _read_copy(self) -> _Copy | None:
+        return self._decode_copy(await self._context.tree.get(self._paths.producers, fresh=True))
+
+    def _decode_copy(self, node: Node | None) -> _Copy | None:
+        return None if node is None else _FORMAT.decode_or_none(node.data, warn_about=self._paths.producers)
 
     async def _replay_doomed(self, segment: SegmentMetadata) -> ProducerState | None:
         name = f"segment {segment.number} of {self._paths.name}"

@@ -15,7 +15,7 @@ from typing import Any
 from ..errors import IncorrectParameterError, StreamConflictError, Unsupported
 from ..metadata.transactions import TreeTransaction, transact
 from ..metadata.tree import RecordTree
-from .catalog.namespaces import NamespaceSettings, Stamped, decode_settings, encode_settings, settings_path
+from .catalog.settings import NamespaceSettings, Stamped, read_settings, settings_path, store_settings
 from .catalog.streams import LogRecords, Logs
 from .catalog.truncation_mark import load_mark
 from .errors import SchemaError
@@ -69,14 +69,17 @@ class SettingsRecord:
         return None
 
     async def _change(self, change: Callable[[Settings], Awaitable[Settings]]) -> None:
+        guard = await self._guard()
+
         async def store(tx: TreeTransaction) -> None:
-            await tx.prefetch(filter(None, [guard, path]))
+            await tx.prefetch(filter(None, [guard, settings_path(self._namespace, self._stream)]))
             if guard is not None and await tx.get(guard) is None:
                 raise StreamConflictError(f"stream {self._name} was deleted or renamed concurrently")
-            if (changed := await change(own := decode_settings(await tx.get(path), path))) != own:
-                tx.put(path, encode_settings(changed))
+            own = await read_settings(tx, self._namespace, self._stream)
+            changed = await change(own)
+            if changed != own:
+                store_settings(tx, self._namespace, self._stream, changed)
 
-        guard, path = await self._guard(), settings_path(self._namespace, self._stream)
         await transact(self._tree, store)
 
     async def update(self, change: Callable[[Settings], Settings]) -> None:
@@ -213,10 +216,10 @@ class StreamSettings(SettingsRecord):
         """
 
         async def store(tx: TreeTransaction) -> StreamSchema:
-            own = decode_settings(await tx.get(path := settings_path(self._namespace, self._name)), path)
+            own = await read_settings(tx, self._namespace, self._name)
             schema = await self._changed_schema(row, change)
             if own.get(SCHEMA) != (stored := schema.to_json()):
-                tx.put(path, encode_settings({**own, SCHEMA: stored}))
+                store_settings(tx, self._namespace, self._name, {**own, SCHEMA: stored})
             return schema
 
         self._check_writable()
@@ -260,7 +263,7 @@ def label_of(records: LogRecords, settings: Stamped) -> StreamLabel:
     """Describe a stream without its segments, given the namespace's settings and its own."""
     (defaults, shared), (own, stamp) = settings
     name, mark = records.paths.name, records.topic_mark
-    return StreamLabel(name, records.life, own, defaults, mark, stamp=stamp, defaults_stamp=shared)
+    return StreamLabel(name, records.incarnation, own, defaults, mark, stamp=stamp, defaults_stamp=shared)
 
 
 def policy_of(stream: StreamLabel) -> StreamPolicy:

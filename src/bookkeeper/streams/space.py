@@ -14,9 +14,9 @@ from dataclasses import dataclass, field, replace
 from ..errors import BKError
 from ..runtime.concurrency import gather_bounded
 from .catalog.compaction_ledgers import unreferenced
+from .catalog.subscribers import StoredSubscribers
 from .dlsn import DLSN, LOWER_BOUND
 from .formats.segment import SegmentMetadata, Truncation
-from .reading.subscriptions import Subscriptions
 from .retention.choice import RetentionMode, expired
 from .retention.policies import StreamPolicy
 from .stream import Stream
@@ -95,7 +95,7 @@ async def measure(stream: Stream, policy: StreamPolicy) -> StreamSpace:
     space.truncated = sum(sizes.values()) - sum(readable.values())
     leftovers = await unreferenced(tree, stream.paths) - {each.stored_ledger_id for each in segments}
     space.replaced = sum(await gather_bounded(ledgers.size, sorted(leftovers), CONCURRENT_LEDGERS))
-    stored = await Subscriptions(tree, stream.paths, stream.history.near)._all_stored()
+    stored = await StoredSubscribers(tree, stream.paths).positions()
     positions = {name: LOWER_BOUND if at is None else at for name, at in stored.items()}
     _divide(space, segments, sizes, readable, positions, ledgers.wall_ms())
     return space

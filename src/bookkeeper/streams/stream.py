@@ -21,14 +21,18 @@ from ..errors import (
     UnsafeOperationError,
     Unsupported,
 )
-from ..metadata.tree import Create, Listing
+from ..metadata.tree import Listing
 from ..runtime.tasks import both, overlapped
-from .catalog.compaction_ledgers import Leftovers, list_leftovers
+from .catalog import layout
+from .catalog.compaction_ledgers import CompactionLedgers, fits_a_rename
+from .catalog.deletion import LockedDeletion
 from .catalog.locks import LogLock
-from .catalog.namespaces import NamespaceSettings
-from .catalog.paths import DROPPED, GROUP_LOGS, KAFKA
+from .catalog.paths import GROUP_LOGS
+from .catalog.renaming import Renaming
 from .catalog.retired_names import is_retired
-from .catalog.streams import LogRecords, Logs
+from .catalog.settings import NamespaceSettings
+from .catalog.streams import LogRecords, Logs, note_dropped_segment
+from .catalog.subscribers import StoredSubscribers
 from .compaction.compactor import MEMORY, Compacted, Compactor
 from .compaction.source import Pause
 from .context import NamespaceContext
@@ -36,9 +40,7 @@ from .dlsn import DLSN, position_text
 from .errors import SegmentFormatError
 from .formats.keyed import Codec
 from .formats.label import Action, Cut, Decision, StreamLabel
-from .formats.segment import NO_LEDGER, SegmentMetadata, decode_segment
-from .ledgers import LedgerCheck, is_unused, stores
-from .named_segments import NamedSegments
+from .formats.segment import SegmentMetadata
 from .offloaded_files import StreamFiles
 from .policies.compaction import CompactionPolicy
 from .policies.quorums import min_quorums_in
@@ -46,12 +48,12 @@ from .policies.writing import WritePolicy
 from .producer_state import StoredProducers
 from .reading.history import History
 from .reading.segment_list import after, retained
-from .reading.subscriptions import Subscriptions
 from .retention.choice import OffloadedFiles, RetentionMode, RetentionPolicy
 from .retention.offloaded import OffloadIndex
 from .retention.policies import COMPACTION, StreamPolicy
 from .retention.truncation import CutReceipts, Retained, Truncation
 from .segments.abandoned import Abandoned
+from .segments.named import NamedSegments
 from .segments.orphans import GRACE_SECONDS
 from .segments.recovery import recover_stream
 from .segments.tags import check_position
@@ -90,16 +92,16 @@ class Stream:
         self._logs = logs
 
     @classmethod
-    async def load(cls, context: NamespaceContext, name: str, life: int | None = None) -> Stream:
+    async def load(cls, context: NamespaceContext, name: str, incarnation: int | None = None) -> Stream:
         """Look up a stream without reading its segments. Raises `StreamNotFoundError`, `StreamMetadataError`.
 
-        - `life`: the expected unique id of the stream. A stream recreated under this name then counts as not found.
+        - `incarnation`: the one that the stream must have. A stream recreated under this name then counts as not found.
         """
         if context.gate.pending and context.gate.stops_readers:
             await context.gate.enter()
         logs = await context.locate(name)
         records = await logs.load(name)
-        records.check_life(life)
+        records.check_incarnation(incarnation)
         return cls(context, logs, records)
 
     # --- reading ---
@@ -119,7 +121,7 @@ class Stream:
         async def with_settings() -> StreamLabel:
             with suppress(StreamMetadataError):
                 return await self.settings.describe(self.records)
-            return StreamLabel(self.name, self.records.life, {}, {}, self.records.topic_mark)
+            return StreamLabel(self.name, self.records.incarnation, {}, {}, self.records.topic_mark)
 
         async def newest() -> Sequence[SegmentMetadata]:
             with suppress(StreamMetadataError, SegmentFormatError, Unsupported):
@@ -217,9 +219,9 @@ class Stream:
 
         async def on_drop() -> None:
             context = self.context
-            await context.tree.make(self.paths.reused)
-            if await context.tree.get(f"{context.path}/{KAFKA}", fresh=True) is not None:
-                await context.tree.write(self.paths.reused, DROPPED)
+            has_topics = await context.tree.get(layout.KAFKA.below(context.path), fresh=True) is not None
+            await note_dropped_segment(context.tree, self.paths, notify_coordinator=has_topics)
+            if has_topics:
                 await context.client.context.driver.skip_ledger_ids()  # a new record epoch (spec broker §3.4)
 
         try:
@@ -255,38 +257,19 @@ class Stream:
         - `files`: what becomes of its offloaded files. With None, its policy must say that (`OffloadedFilesError`).
         """
         context = self.context
-        checks: dict[int, LedgerCheck] = {}
-        unfinished: set[int] = set()
-        leftovers = Leftovers(context.tree, self.paths, context.ledgers)
-
-        def ledger_of(data: bytes) -> int:
-            segment = decode_segment(data)
-            ledger_id = segment.ledger_id if segment.survivors is None else segment.survivors.ledger_id
-            checks[ledger_id] = stores(segment)
-            if not segment.completed:
-                unfinished.add(ledger_id)
-            return ledger_id
-
-        async def delete_ledger(ledger_id: int) -> None:
-            if ledger_id in unfinished:
-                await context.ledgers.fence(ledger_id)
-            if ledger_id != NO_LEDGER:
-                await context.ledgers.delete(ledger_id, checks.get(ledger_id, is_unused))
-
-        async def clear(life: int) -> None:
+        tracked = CompactionLedgers(context.tree, self.paths, context.ledgers)
+        try:
+            (await self._logs.load(self.name)).check_incarnation(self.records.incarnation)
+            deletion = LockedDeletion(context.tree, self.paths, context.ledgers, lock.member)
+            if await self.may_be_compacted(or_merged=True):
+                await tracked.stop_compactions(lock.member.path)
+            await deletion.check_sole_user()
             if files is not OffloadedFiles.KEEP and await self.files.check_deletion(files) is OffloadedFiles.DELETE:
                 await self._delete_all_files()
-            await self.offloads.clear(life)
+            await self.offloads.clear(self.records.incarnation)
             await self.history.decisions.index.prune()
-            await leftovers.clear(self.segments.check_identity)
-
-        try:
-            (await self._logs.load(self.name)).check_life(self.records.life)
-            if await self.may_be_compacted(or_merged=True):
-                await leftovers.fence(lock.member.path)
-            await self._logs.delete(
-                self.name, lock.member, ledger_of=ledger_of, delete_ledger=delete_ledger, before=clear
-            )
+            await tracked.clear(self.segments.check_identity)
+            await deletion.run()
         finally:
             await lock.release()
 
@@ -350,15 +333,21 @@ class Stream:
         context = self.context
 
         async def store(cut: Cut) -> str | None:
-            subscriptions = Subscriptions(context.tree, self.paths, self.history.near)
-            label, positions = await both(self.describe(), subscriptions._as_rows())
+            subscribers = StoredSubscribers(context.tree, self.paths)
+            label, positions = await both(self.describe(), subscribers.receipt_rows())
             return await context.decisions.store(Decision(Action.TRUNCATION, [label], cut=cut, rows=positions))
 
         context.check_writable()
         is_internal = self.name.startswith(f"{GROUP_LOGS}/")  # a restore reads these logs' truncated segments
         receipts = None if is_internal else CutReceipts(store, context.decisions.discard)
         return Truncation(
-            context.tree, self.paths, context.ledgers, self.records.life, self.producers.preserve, receipts, self.files
+            context.tree,
+            self.paths,
+            context.ledgers,
+            self.records.incarnation,
+            self.producers.preserve,
+            receipts,
+            self.files,
         )
 
     async def truncate(self, before: DLSN, *, delete: bool = False) -> Retained:
@@ -406,7 +395,7 @@ class Stream:
 
     async def overtaken(self, before: DLSN) -> list[str]:
         """Return the subscribers that have not read all records that a truncation would hide."""
-        stored = await Subscriptions(self.context.tree, self.paths, self.history.near)._all_stored()
+        stored = await StoredSubscribers(self.context.tree, self.paths).positions()
         if behind := {name: at for name, at in stored.items() if at is None or at < before}:
             kept = retained(await self.history.near(DLSN(max(before.segment - 1, 0), 0, 0), ahead=1))
             if ends := [min(each.end, before) for each in kept if each.completed and each.first < before]:
@@ -558,15 +547,13 @@ async def rename_stream(
             newest, before = await stream.segments.listed(NEWEST), [await stream.describe()]
             if newest and newest[-1].transactional and not await context.gate.check():
                 raise Unsupported(f"stream {old} cannot be renamed: Kafka's transactions refer to it by its name")
-        paths = [each.path for each in await list_leftovers(context.tree, source)]
-        nodes = zip(paths, await context.tree.get_many(paths), strict=True)
-        if not context.tree.limits.fits(4 * [Create(path, node.data) for path, node in nodes if node is not None]):
-            raise Unsupported(  # the last transaction moves them, together with the stream's other records
+        if not await fits_a_rename(context.tree, source):
+            raise Unsupported(
                 f"stream {old} cannot be renamed yet: compaction has replaced too many ledgers; wait for its grace "
                 "period or lower it, and run `bookkeeper stream maintain`"
             )
         await prepare(context, source.name, target.name)
-        await context.logs.rename(old, new, lock.member)
+        await Renaming(context.tree, source, target, lock.member).run()
         with suppress(BookKeeperError):  # the rename has succeeded, and the stream's next label shows it too
             renamed = await Stream.load(context, new)
             is_same = [*(await renamed.segments.listed(NEWEST))[-1:]] == [*newest[-1:]]  # else their segments tell

@@ -5,13 +5,20 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
+from functools import partial
 
 from ..errors import StreamMetadataError, StreamNotFoundError
+from .catalog.stale_records import FIRST_POSITION
+from .catalog.subscribers import StoredSubscribers, SubscriberChange
 from .context import NamespaceContext
 from .formats.label import Action, Decision
-from .reading.subscriptions import SubscriberChange
 from .stream import Stream
-from .sweeping import FIRST_POSITION
+
+
+def subscribers_of(context: NamespaceContext, name: str) -> StoredSubscribers:
+    """Return a stream's subscribers, whose changes get receipts. Raises `InvalidStreamNameError`, `Unsupported`."""
+    context.check_writable()
+    return StoredSubscribers(context.tree, context.logs.paths(name), partial(changing_subscriber, context, name))
 
 
 @asynccontextmanager

@@ -24,7 +24,7 @@ from .. import (
 from ..streams.dlsn import DLSN
 from ..streams.formats.segment import SegmentMetadata
 from ..streams.formats.sink_marker import Marker
-from ..streams.operations import Columns
+from ..streams.operations.base import Columns
 from ..streams.publishing.collecting import LOST_AFTER
 from ..streams.reading.starts import Start
 from ..streams.segments.orphans import GRACE_SECONDS

@@ -10,7 +10,7 @@ from functools import partial
 from ..errors import BookKeeperError, StreamError, StreamMetadataError
 from ..runtime.concurrency import gather_bounded
 from ..runtime.tasks import both
-from ..streams.catalog.namespaces import NamespaceSettings, Stamped
+from ..streams.catalog.settings import NamespaceSettings, Stamped
 from ..streams.context import NamespaceContext
 from ..streams.formats.label import Kind, Label, StreamLabel
 from ..streams.settings import label_of

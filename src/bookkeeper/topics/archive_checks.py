@@ -18,9 +18,9 @@ from ..metadata.tree import EphemeralNode
 from ..streams.archive import ArchiveError
 from ..streams.archive.reading import read_identity
 from ..streams.brokers import registered_brokers
-from ..streams.catalog.paths import OFFLOAD_INDEX
+from ..streams.catalog import layout
+from ..streams.catalog.offloads import Offloaded, decode_offloaded, encode_offloaded
 from ..streams.context import NamespaceContext
-from ..streams.retention.offloaded import Offloaded, decode_offloaded, encode_offloaded
 
 RESPONSE_SECONDS = 30.0
 """Allows for a broker that first imports pyarrow on a busy machine."""
@@ -30,7 +30,7 @@ MAX_ERROR_BYTES = 2000
 
 
 def _directory(context: NamespaceContext) -> str:
-    return f"{context.path}/{OFFLOAD_INDEX.directory}/.checks"
+    return f"{layout.OFFLOAD_INDEXES.below(context.path)}/.checks"
 
 
 async def ask_brokers(context: NamespaceContext, copy: Offloaded) -> None:

@@ -10,16 +10,20 @@ import asyncio
 import builtins
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import count, takewhile
 
-from ..errors import BookKeeperError, NoSuchRecord, RecordExists, StreamConflictError, Unsupported
+from ..errors import BookKeeperError, StreamConflictError, Unsupported
 from ..metadata.transactions import TreeTransaction, transact
 from ..metadata.tree import Operation
 from ..runtime.concurrency import gather_bounded
-from ..streams.catalog.namespaces import NamespaceSettings, decode_settings, encode_settings, settings_path
+from ..streams.catalog.settings import (
+    NamespaceSettings,
+    read_settings,
+    store_settings,
+)
+from ..streams.catalog.streams import assign_topic_mark
 from ..streams.operations import Streams
 from ..streams.retention.policies import StreamPolicy
 from .adoptions import store_adoptions
@@ -210,11 +214,9 @@ class Topics:
     async def _identified(self, topic: Topic) -> Topic | None:
         """Assign an id to a topic made from existing streams. Return the topic, or None if partition 0's stream is
         gone. The id derives from a random value in that stream's metadata, so a re-created stream gets a new id."""
-        path = self._context.logs.paths(topic.stream(0)).topic
-        with suppress(RecordExists, NoSuchRecord):
-            await self._tree.create(path, self._runtime.uuid().encode())
-        marker = await self._tree.get(path, fresh=True)
-        return None if marker is None else replace(topic, id=adopted_id(topic.name, marker.data))
+        paths = self._context.logs.paths(topic.stream(0))
+        marker = await assign_topic_mark(self._tree, paths, self._runtime.uuid().encode())
+        return None if marker is None else replace(topic, id=adopted_id(topic.name, marker))
 
     # --- operations ---
 
@@ -504,11 +506,11 @@ class Topics:
         paths = self._context.logs.paths(topic.stream(partition))
 
         async def store(tx: TreeTransaction) -> None:
-            own = decode_settings(await tx.get(path := settings_path(paths.namespace, paths.name)), path)
+            own = await read_settings(tx, paths.namespace, paths.name)
             if (wanted := with_compaction(topic, own)) != own and await tx.get(paths.version) is not None:
                 if not same_but_for_leaders((await self.topic_list.read_in(tx)).value.get(topic.name), topic):
                     raise StreamConflictError(f"topic {topic.name} was changed concurrently")
-                tx.put(path, encode_settings(wanted))
+                store_settings(tx, paths.namespace, paths.name, wanted)
 
         await transact(self._tree, store)
 

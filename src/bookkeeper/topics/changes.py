@@ -21,8 +21,9 @@ from typing import Any, NamedTuple
 from ..errors import RecordTooLarge, StreamConflictError, StreamMetadataError, StreamNotFoundError
 from ..metadata.transactions import MAX_ATTEMPTS, TreeTransaction, in_halves, transact
 from ..runtime.concurrency import AT_ONCE, gather_bounded
-from ..streams.catalog.namespaces import decode_settings, encode_settings, settings_path
 from ..streams.catalog.paths import LogPaths, check_layout, parse_max_segment
+from ..streams.catalog.settings import decode_settings, read_settings, settings_path, store_settings
+from ..streams.catalog.streams import create_stream
 from ..streams.formats.keyed import Codec
 from ..streams.formats.label import Action, Decision
 from ..streams.operations import Streams
@@ -30,6 +31,7 @@ from ..streams.reading.starts import EARLIEST
 from ..streams.retention.choice import RetentionMode, RetentionPolicy
 from ..streams.retention.policies import OFFLOADED_FILES, StreamPolicy, decode_policy, encode_policy
 from ..streams.rows.schema import SCHEMA
+from ..streams.subscriber_receipts import subscribers_of
 from .adoptions import describe_stream
 from .configs import configured_settings
 from .errors import TopicExistsError
@@ -242,19 +244,18 @@ class TopicChanges:
             return  # it was deleted natively, which must not block the other partitions
         if partition.is_new:
             was_written = await self._create_stream(tx, partition, paths)
-        own = decode_settings(await tx.get(path := self._settings(partition)), path)
+        own = await read_settings(tx, paths.namespace, paths.name)
         first = None
         if partition.is_new and topic.partitions:
             first_path = self._settings(Partition(topic, 0))
             first = decode_settings(await tx.peek(first_path), first_path) or None
         settings = _settings_of(partition, own, first, default, keyed=not was_written)
-        tx.put(path, encode_settings(settings))  # even if equal, so that a delayed write of release 0.6.0 fails
+        store_settings(tx, paths.namespace, paths.name, settings)  # even if equal, so that a delayed write fails
 
     async def _create_stream(self, tx: TreeTransaction, partition: Partition, paths: LogPaths) -> bool:
         """Create the missing records of a new partition's stream. Return whether it has ever had a segment."""
         self._context.check_writable()
-        for path, data in paths.records().items():
-            tx.make(path, data)
+        create_stream(tx, paths)
         if (counter := await tx.get(paths.segments)) is None:
             return False
         may_be_foreign = partition.topic.name != OFFSETS_TOPIC and not await self._is_prepared(tx, partition)
@@ -268,7 +269,7 @@ class TopicChanges:
 
         async def subscribe(number: int) -> None:
             for subscriber in sorted(first.keys() & last.keys()):
-                await subscriptions(topic.stream(number))._store(subscriber, EARLIEST, forward_only=True)
+                await subscribers_of(self._context, topic.stream(number)).store(subscriber, EARLIEST, forward_only=True)
 
         subscriptions = self._namespace.subscriptions
         if 0 < topic.partitions < len(topic.leaders):

@@ -1,11 +1,11 @@
 """Deletes topics with their streams (spec broker §2.1).
 
 One transaction lists a request's topics as `deleting`, which hides them and makes brokers close their writers. Each
-topic gets a receipt before it loses a stream. The streams go in chunks (`removal`), and a last transaction removes the
-topics. A stream that a chunk cannot take, such as one in use, is deleted under its lock.
+topic gets a receipt before it loses a stream. The streams go in chunks (`streams.catalog.deletion`), and a last
+transaction removes the topics. A stream that a chunk cannot take, such as one in use, is deleted under its lock.
 
-Any process may repeat a step. It first ties itself to a stream's life, by its truncation mark or its lock, and then
-reads the topic list. If that still has the topic as `deleting`, the stream cannot belong to a later topic.
+Any process may repeat a step. It first ties itself to a stream's incarnation, by its truncation mark or its lock, and
+then reads the topic list. If that still has the topic as `deleting`, the stream cannot belong to a later topic.
 """
 
 from __future__ import annotations
@@ -20,15 +20,17 @@ from typing import NamedTuple
 
 from ..errors import BookKeeperError, NoSuchRecord, StreamConflictError, StreamNotFoundError
 from ..metadata.transactions import TreeTransaction, in_halves, transact
-from ..metadata.tree import Delete, Node
+from ..metadata.tree import Node
 from ..runtime.concurrency import AT_ONCE, concurrently, gather_bounded
 from ..runtime.tasks import both
+from ..streams.catalog.deletion import IdleStream, delete_directory_if_empty, delete_idle, find_idle
 from ..streams.catalog.lock_members import BROKER_ROLE, has_role
 from ..streams.catalog.paths import LogPaths
-from ..streams.catalog.stale_records import delete_each
+from ..streams.catalog.records import delete_paths
+from ..streams.catalog.released_ledgers import delete_released, forget_released
+from ..streams.catalog.truncation_mark import create_marks
 from ..streams.formats.label import Action, Decision, StreamLabel
 from ..streams.operations import Streams
-from ..streams.removal import IdleStream, delete_idle, delete_ledgers, find_idle, make_marks
 from ..streams.retention.policies import StreamPolicy
 from ..streams.stream import Stream
 from .adoptions import describe_stream
@@ -56,8 +58,8 @@ class _Left(NamedTuple):
     """What the chunks have not deleted."""
 
     streams: list[Partition]
-    listed_ledgers: list[Delete]
-    """The records that list ledgers, which are gone."""
+    released_paths: list[str]
+    """The records that track released ledgers, which are gone."""
 
 
 class TopicDeletions:
@@ -106,7 +108,7 @@ class TopicDeletions:
 
         blocked = {each.topic.name: each.topic for each in left.streams}
         done = [topic for topic in topics if topic.name not in blocked]
-        await self._remove(done, left.listed_ledgers)
+        await self._remove(done, left.released_paths)
         for topic in done:
             report(topic.name, None)
         await gather_bounded(finish_under_locks, blocked.values(), TOPICS_PER_CHUNK)
@@ -137,7 +139,7 @@ class TopicDeletions:
         """Give the streams their truncation marks, and wait briefly until brokers have released them."""
 
         async def make(some: Sequence[Partition], tx: TreeTransaction) -> None:
-            await both(make_marks(tx, [*map(self._paths, some)]), tx.prefetch([self._list.path]))
+            await both(create_marks(tx, [*map(self._paths, some)]), tx.prefetch([self._list.path]))
             stored = (await self._list.read_in(tx)).value
             if not any(same_but_for_leaders(stored.get(each.topic.name), each.topic) for each in some):
                 tx.discard()
@@ -162,16 +164,17 @@ class TopicDeletions:
         """Delete the idle streams among these, with their ledgers, and note what is left to do."""
         partitions = {self._paths(each): each for each in chunk}
 
-        async def delete(tx: TreeTransaction) -> tuple[list[IdleStream], list[LogPaths]]:
-            idle, others, stored = await find_idle(tx, self._context, [*partitions], self._list.read)
+        async def delete(tx: TreeTransaction) -> tuple[list[IdleStream], Sequence[LogPaths]]:
+            found = await find_idle(tx, self._context.ledgers, [*partitions], self._list.read)
             own = []
-            for stream in idle:
-                partition, marker = partitions[stream.paths], await tx.peek(stream.paths.topic)
-                is_deleting = same_but_for_leaders(stored.get(partition.topic.name), partition.topic)
-                if is_deleting and not _is_successor(partition, _data(marker)):
+            for stream in found.idle:
+                paths = stream.contents.paths
+                partition = partitions[paths]
+                is_deleting = same_but_for_leaders(found.confirmation.get(partition.topic.name), partition.topic)
+                if is_deleting and not _is_successor(partition, _data(await tx.peek(paths.topic))):
+                    await delete_idle(tx, stream)
                     own.append(stream)
-            await delete_idle(tx, self._context, own)
-            return own, others
+            return own, found.need_lock
 
         try:
             own, others = await self._context.transact(delete)
@@ -179,9 +182,10 @@ class TopicDeletions:
             if len(chunk) > 1:
                 raise
             own, others = [], [*partitions]
-        left.listed_ledgers.extend(await delete_ledgers(self._context, own))
+        released = [ledger for stream in own for ledger in stream.ledgers]
+        left.released_paths.extend(await delete_released(self._context.ledgers, self._context.path, released))
         if len(own) + len(others) < len(chunk):  # an interrupted attempt may have left the missing streams' ledgers
-            await self._context.receipts(StreamPolicy()).expire(1)
+            await self._context.receipts(StreamPolicy()).delete_released()
         left.streams.extend(partitions[paths] for paths in others)
 
     async def _delete_under_lock(self, partition: Partition) -> None:
@@ -197,25 +201,22 @@ class TopicDeletions:
             finally:
                 await lock.release()
 
-    async def _remove(self, topics: Sequence[Topic], listed_ledgers: Sequence[Delete] = ()) -> None:
+    async def _remove(self, topics: Sequence[Topic], released_paths: Sequence[str] = ()) -> None:
         """Remove topics from the list, with their empty directories and the records of their deleted ledgers."""
 
         async def remove(tx: TreeTransaction) -> None:
             await tx.hold(self._list.updating)
             directories = [f"{self._context.path}/{topic.name}" for topic in topics]
-            await tx.prefetch([self._list.path, *directories, *(each.path for each in together)], directories)
+            await tx.prefetch([self._list.path, *directories, *together], directories)
             stored = await self._list.read_in(tx)
             gone = [each.name for each in topics if same_but_for_leaders(stored.value.get(each.name), each)]
             await self._list.change_in(tx, stored, dict.fromkeys(gone))
-            for each in together:
-                tx.delete(each.path)
-            for path in (f"{self._context.path}/{name}" for name in gone):
-                if (node := await tx.peek(path)) is not None and not node.data and not await tx.children(path):
-                    await tx.get(path)
-                    tx.delete(path)
+            forget_released(tx, together)
+            for name in gone:
+                await delete_directory_if_empty(tx, f"{self._context.path}/{name}")
 
-        together, apart = listed_ledgers[:AT_ONCE], listed_ledgers[AT_ONCE:]
-        await delete_each(self._context.tree, apart)
+        together, apart = released_paths[:AT_ONCE], released_paths[AT_ONCE:]
+        await delete_paths(self._context.tree, apart)
         await transact(self._context.tree, remove)
 
 

@@ -10,9 +10,9 @@ from contextlib import suppress
 
 from ..errors import StreamNotFoundError
 from ..streams.archive.errors import OffloadedFilesError
+from ..streams.catalog.offloads import offloaded_streams
 from ..streams.context import NamespaceContext
 from ..streams.retention.choice import OffloadedFiles
-from ..streams.retention.offloaded import offloaded_streams
 from ..streams.stream import Stream
 from .changes import partitions_of
 from .errors import TopicError

@@ -341,7 +341,7 @@ class PartitionLog:
         self._watching_truncation.spawn(watching, name="watch")
 
     async def _refresh_on_truncation(self) -> None:
-        path = self.stream.paths.truncation(self.stream.records.life)
+        path = self.stream.paths.truncation(self.stream.records.incarnation)
         async with aclosing(self._context.tree.watch(path)) as changes:
             async for _ in changes:
                 with suppress(StreamNotFoundError):  # `follow` reports it

@@ -11,10 +11,11 @@ from typing import Any, NamedTuple
 
 from ..errors import StreamMetadataError
 from ..record_format import RecordFormat, Style
-from ..streams.catalog.paths import GROUP_LOGS, KAFKA
+from ..streams.catalog import layout
+from ..streams.catalog.paths import GROUP_LOGS
 from .errors import InvalidTopicError
 
-DIRECTORY = KAFKA
+DIRECTORY = layout.KAFKA.name
 NO_LEADER = -1
 
 OFFSETS_TOPIC = GROUP_LOGS

@@ -12,7 +12,8 @@ from operator import attrgetter
 
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.metadata.stores.records.store import Table
-from bookkeeper.streams.catalog.intents import INTENTS, Intent
+from bookkeeper.streams.catalog import layout
+from bookkeeper.streams.catalog.intents import Intent
 from bookkeeper.streams.formats.keyed import KeyedRecord
 from bookkeeper.streams.formats.segment import SegmentMetadata, Truncation
 from bookkeeper.streams.policies.compaction import CompactionPolicy
@@ -160,7 +161,7 @@ class CompactionChecker:
     # --- what the cluster does ---
 
     def _ledger_changed(self, before: LedgerMetadata | None, now: LedgerMetadata) -> None:
-        suffix = f"/{INTENTS}/{now.ledger_id}"
+        suffix = f"/{layout.INTENTS.name}/{now.ledger_id}"
         for key, record in self._cluster.store.records(Table.TREE).items() if before is None else ():
             if key.endswith(suffix) and Intent.decode(record.data, key).stream in self._names:
                 self._created.add(now.ledger_id)

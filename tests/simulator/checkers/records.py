@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.metadata.stores.records.store import Record, Table
-from bookkeeper.streams.catalog.namespaces import settings_path
 from bookkeeper.streams.catalog.pages import segment_records
+from bookkeeper.streams.catalog.settings import settings_path
 from bookkeeper.streams.formats.segment import SegmentMetadata, Truncation, decode_segment
 from bookkeeper.streams.segments.tags import ledger_ids
 

@@ -109,7 +109,7 @@ async def test_an_orphan_ends_although_an_earlier_release_has_given_its_id_to_an
     await k.create()
     await send(await producer(k), "x")
     with monkeypatch.context() as patch:
-        patch.setattr("bookkeeper.streams.stream.DROPPED", b"")
+        patch.setattr("bookkeeper.streams.catalog.streams.DROPPED", b"")
         patch.setattr(losses, "_repair", lambda *_, **__: asyncio.sleep(0))
         await lose_open_segment(k)
         await k.restart()

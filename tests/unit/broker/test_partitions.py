@@ -14,8 +14,8 @@ import pytest
 from bookkeeper import Compression, KeyedRecord, RetentionMode, RetentionPolicy, StreamPolicy, WritePolicy
 from bookkeeper.broker.errors import Code
 from bookkeeper.broker.partitions.batch_reader import BatchReader
+from bookkeeper.streams.catalog.offloads import Offloaded
 from bookkeeper.streams.formats.keyed import Codec
-from bookkeeper.streams.retention.offloaded import Offloaded
 from bookkeeper.streams.settings import StreamSettings
 from bookkeeper.streams.stream import Stream
 from bookkeeper.topics.configs import LARGEST_RECORD

@@ -11,6 +11,7 @@ from bookkeeper.client.readable import ReadableLedger
 from bookkeeper.errors import BookieUnavailableError
 from bookkeeper.streams.catalog.truncation_mark import load_mark
 from bookkeeper.topics.topic import State
+from tests.support.deleting import write_mark
 
 from .rig import simulated
 from .test_partitions import delete_records
@@ -23,7 +24,7 @@ pytestmark = pytest.mark.slow
 async def forget_start_offset(k):
     """Leave the truncation mark as release 0.5.0 writes it."""
     mark = await load_mark(tree := k.ns.context.tree, k.ns.context.logs.paths("t/0"))
-    await tree.commit([replace(mark, offset=None).write()])
+    await write_mark(tree, replace(mark, offset=None))
 
 
 @simulated(bookie_settings={"gcWaitTime": 10_000, "flushInterval": 10_000})

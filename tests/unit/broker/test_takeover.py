@@ -9,7 +9,7 @@ import pytest
 from bookkeeper.broker.network.connection import MAX_IN_FLIGHT
 from bookkeeper.broker.partitions import turns
 from bookkeeper.runtime.concurrency import gather_bounded
-from bookkeeper.streams.named_segments import NamedSegments
+from bookkeeper.streams.segments.named import NamedSegments
 from bookkeeper.topics.partition_log import PartitionLog
 from tests.simulator.workloads.broker.client import produce_request, produce_result
 from tests.simulator.world.cluster import STORE

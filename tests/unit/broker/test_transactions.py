@@ -9,7 +9,7 @@ from bookkeeper.broker.errors import Code
 from bookkeeper.errors import IncorrectParameterError, Unsupported
 from bookkeeper.metadata.stores.records.store import Table
 from bookkeeper.streams import clock
-from bookkeeper.streams.named_segments import NamedSegments
+from bookkeeper.streams.segments.named import NamedSegments
 from bookkeeper.streams.transactions import index
 from bookkeeper.streams.transactions.notices import Notices
 from bookkeeper.topics.transactions import coordinator, rules

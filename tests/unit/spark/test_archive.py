@@ -22,9 +22,9 @@ from bookkeeper.spark.streaming.archived_rows import ArchiveReader
 from bookkeeper.spark.streaming.records import TYPES
 from bookkeeper.spark.streaming.stream_options import StreamOptions
 from bookkeeper.streams.archive.parquet import COLUMNS, first_from
+from bookkeeper.streams.catalog.offloads import Offloaded
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.formats.segment import SegmentMetadata
-from bookkeeper.streams.retention.offloaded import Offloaded
 
 SCHEMA = pa.schema([pa.field(name, TYPES[name][1]) for name in COLUMNS])
 

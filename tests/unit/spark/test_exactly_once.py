@@ -15,7 +15,7 @@ from bookkeeper.spark.streaming.stream_planner import StreamPlanner
 from bookkeeper.spark.writing.fingerprint import read_fingerprint
 from bookkeeper.spark.writing.sink_options import Layout, SinkOptions
 from bookkeeper.spark.writing.writers import RecordWriter
-from bookkeeper.streams.catalog.staging import sink_path
+from bookkeeper.streams.catalog.sinks import sink_path
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.errors import EpochConflictError
 from bookkeeper.streams.formats.sink_marker import PublishKey, encode_marker

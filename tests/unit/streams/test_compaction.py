@@ -34,6 +34,7 @@ from bookkeeper.errors import (
 from bookkeeper.metadata.tree import TransactionLimits
 from bookkeeper.streams.catalog import paging
 from bookkeeper.streams.catalog.compaction_ledgers import unreferenced
+from bookkeeper.streams.catalog.offloads import Offloaded
 from bookkeeper.streams.clock import ClusterClock, Reading
 from bookkeeper.streams.compaction import compactor, marking, writing
 from bookkeeper.streams.dlsn import DLSN
@@ -41,7 +42,6 @@ from bookkeeper.streams.errors import CorruptEntryError, EndOfStreamError, Trunc
 from bookkeeper.streams.formats.keyed import MAGIC, KeyedRecord, is_tombstone, key_of
 from bookkeeper.streams.ledgers import StreamLedgers
 from bookkeeper.streams.reading.seek import position_of
-from bookkeeper.streams.retention.offloaded import Offloaded
 from bookkeeper.streams.stream import Stream
 from bookkeeper.topics.offsets import stream_offsets
 from tests.support.dying_tree import DyingTree, Killed, lives

@@ -11,8 +11,8 @@ import pytest
 from bookkeeper import LATEST, KeyedRecord, Position, RetentionMode, RetentionPolicy, TruncatedError, TxId, WritePolicy
 from bookkeeper.errors import IncorrectParameterError
 from bookkeeper.streams.archive import ArchiveError
+from bookkeeper.streams.catalog.offloads import Offloaded
 from bookkeeper.streams.reading.reader import SequenceId
-from bookkeeper.streams.retention.offloaded import Offloaded
 from tests.support.segments import release_offloaded
 
 

@@ -20,12 +20,12 @@ from bookkeeper import (
 from bookkeeper.errors import Unsupported
 from bookkeeper.streams.catalog import paging
 from bookkeeper.streams.catalog.namespaces import bind
+from bookkeeper.streams.catalog.offloads import Offloaded
 from bookkeeper.streams.compaction import writing
 from bookkeeper.streams.dlsn import DLSN, position_text
 from bookkeeper.streams.errors import StalePositionError, TruncatedError
 from bookkeeper.streams.formats.binding import Binding, encode_binding
 from bookkeeper.streams.reading.seek import position_of
-from bookkeeper.streams.retention.offloaded import Offloaded
 from bookkeeper.streams.stream import Stream
 from bookkeeper.topics.offsets import stream_offsets
 from tests.support.dying_tree import DyingTree, Killed, lives
@@ -289,7 +289,7 @@ async def test_a_stream_is_either_merged_or_offloaded(ns):
 
 
 async def test_a_long_merged_stream_is_read_by_windows_renamed_and_written_on(ns, monkeypatch):
-    monkeypatch.setattr("bookkeeper.streams.named_segments.NamedSegments.label", lambda *_: b"")  # keeps them tiny
+    monkeypatch.setattr("bookkeeper.streams.segments.named.NamedSegments.label", lambda *_: b"")  # keeps them tiny
     await ns.set_policy(StreamPolicy(merging=MergingPolicy(400, 2, 0)))
     await write(ns, *"abcdefghij" * 30)
     before = await read(ns)

@@ -72,7 +72,7 @@ async def test_a_segment_that_retention_has_passed_gets_no_copy(ns, stream, tmp_
     copy = await write_file(stream, (await ns.info("a")).segments[0], tmp_path)
     await ns.purge("a", ALL_BUT_NEWEST)
     with pytest.raises(StreamConflictError, match="truncated during the offload"):
-        await stream.offloads.add(copy, stream.records.life)
+        await stream.offloads.add(copy, stream.records.incarnation)
     assert await readable(ns) == [5]
 
 
@@ -198,7 +198,7 @@ async def test_verify_reads_the_files_and_finds_gaps(ns, stream, tmp_path):
     assert await readable(ns, skip_truncated=True) == [1, 2, 5]
     Path(first.uri).unlink()
     foreign = replace(second.segment, first_txid=25, last_txid=26)
-    await stream.offloads.replace(replace(second, segment=foreign), stream.records.life)
+    await stream.offloads.replace(replace(second, segment=foreign), stream.records.incarnation)
     found = await findings(ns)
     assert "cannot be read" in found[1]
     assert "another cluster's" in found[2]

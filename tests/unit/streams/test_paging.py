@@ -5,7 +5,7 @@ import pytest
 from bookkeeper import WritePolicy
 from bookkeeper.errors import StreamMetadataError, StreamStateError
 from bookkeeper.metadata.tree import Create, Delete, TransactionLimits
-from bookkeeper.streams.catalog import paging
+from bookkeeper.streams.catalog import deletion, paging
 from bookkeeper.streams.catalog.pages import is_page
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.errors import SegmentFormatError, TruncatedError
@@ -14,7 +14,9 @@ from bookkeeper.streams.ledgers import StreamLedgers
 from bookkeeper.streams.retention.truncation import Truncation
 from bookkeeper.streams.segments import listing as segments
 from bookkeeper.streams.stream import Stream
+from tests.support.deleting import write_mark
 from tests.support.dying_tree import DyingTree, Killed, lives
+from tests.support.interleaving import before
 from tests.support.long_streams import add_segments, data_ledgers, publish_batch
 
 LIST = "/ns/a/<default>/ledgers"
@@ -49,7 +51,7 @@ async def ledgers(ns):
 
 async def test_paging_starts_beyond_the_threshold_and_changes_no_segment(ns):
     await publish(ns, 1, 10)
-    before = (await ns.info("a")).segments
+    stored = (await ns.info("a")).segments
     assert len(await names(ns)) == 10
     async with ns.open_reader("a", subscriber="slow") as reader:
         await reader.read(1)
@@ -57,7 +59,7 @@ async def test_paging_starts_beyond_the_threshold_and_changes_no_segment(ns):
         await publish(ns, 11, 23)
         assert [int((await reader.read(1))[0].payload) for _ in range(22)] == list(range(2, 24))
     assert len(await names(ns)) == 5 + 3
-    assert (await ns.info("a")).segments[:10] == before
+    assert (await ns.info("a")).segments[:10] == stored
     assert await read(ns, subscriber="slow") == list(range(2, 24))
     assert await read(ns, start=DLSN(6, 0, 0)) == list(range(6, 24))
 
@@ -116,9 +118,9 @@ async def test_paging_does_not_undo_a_concurrent_truncation(ns, monkeypatch, dec
     await publish(ns, 1, 10)
     if decided_earlier:
         mark = await paging.load_mark(ns.context.tree, ns.context.logs.paths("a"))
-        await ns.context.tree.commit([mark.advanced(DLSN(3, 0, 0)).write()])
+        await write_mark(ns.context.tree, mark.advanced(DLSN(3, 0, 0)))
     truncation = (await Stream.load(ns.context, "a")).truncation()
-    before_first_call(monkeypatch, paging, "_move", lambda: truncation.truncate(DLSN(3, 0, 0), discard=False))
+    before_first_call(monkeypatch, paging, "_commit_page", lambda: truncation.truncate(DLSN(3, 0, 0), discard=False))
     await publish(ns, 11, 12)
     assert is_page((await names(ns))[0])
     assert await read(ns) == list(range(3, 13))
@@ -131,22 +133,12 @@ async def test_paging_during_a_deletion_leaves_no_gap(ns, monkeypatch):
     assert [segment.number for segment in (await ns.info("a")).segments] == [10, 11]
 
 
-async def test_deleting_a_stream_misses_no_page_that_retention_renames(ns, monkeypatch):
+@pytest.mark.parametrize("step_size", [3, 500])
+async def test_deleting_a_stream_misses_no_page_that_retention_renames(ns, monkeypatch, step_size):
+    monkeypatch.setattr(deletion, "MAX_SEGMENTS", step_size)
     await publish(ns, 1, 11)
-    real = (tree := ns.context.tree).get_many
-
-    async def get_many(paths, **options):
-        if any(map(is_page, paths)):
-            monkeypatch.setattr(tree, "get_many", real)
-            await ns.truncate("a", DLSN(3, 0, 0), delete=True)
-        return await real(paths, **options)
-
-    async def arm():
-        monkeypatch.setattr(tree, "get_many", get_many)
-
-    before_first_call(monkeypatch, ns.context.logs, "_unused", arm)
-    await ns.delete("a")
-    assert tree.get_many == real
+    with before(deletion, "_read_segments", lambda: ns.truncate("a", DLSN(3, 0, 0), delete=True)):
+        await ns.delete("a")
     assert await ledgers(ns) == 0
 
 
@@ -155,7 +147,7 @@ async def test_a_crash_at_any_step_loses_no_segment(ns):
         await ns.delete("a")
         await ns.create("a")
         await add_segments(ns, "a", 10)
-        before = (await ns.info("a")).segments
+        stored = (await ns.info("a")).segments
         tree, paths = DyingTree(ns.context.tree, life), ns.context.logs.paths("a")
         try:
             await paging.page_oldest(tree, paths, await names(ns), 0)
@@ -164,10 +156,10 @@ async def test_a_crash_at_any_step_loses_no_segment(ns):
             await truncation.delete_truncated()
         except Killed:
             await ns.truncate("a", DLSN(7, 0, 0), delete=True)
-            assert (await ns.info("a")).segments == before[6:]
+            assert (await ns.info("a")).segments == stored[6:]
         else:
             break
-    assert (await ns.info("a")).segments == before[6:]
+    assert (await ns.info("a")).segments == stored[6:]
 
 
 @pytest.mark.parametrize(

@@ -57,7 +57,7 @@ async def test_a_recreated_stream_is_left_alone(ns):
         partial(old.lock, 0),
         partial(old.truncate, Position(9, 0, 0), delete=True),
         partial(old.retain, RetentionPolicy(RetentionMode.AUTO, max_bytes=0, keep_bytes=0)),
-        partial(Stream.load, ns.context, "a", old.records.life),
+        partial(Stream.load, ns.context, "a", old.records.incarnation),
     ):
         with pytest.raises(StreamNotFoundError, match="created again"):
             await call()

@@ -7,12 +7,13 @@ import pytest
 from bookkeeper import Codec, EpochConflictError, PublishKey, StalePositionError, StreamPolicy
 from bookkeeper.errors import IncorrectParameterError, ServiceUnavailable, StreamConflictError
 from bookkeeper.metadata.stores.identity import RESTORING
+from bookkeeper.streams.catalog import sinks as stored_sinks
 from bookkeeper.streams.catalog.retired_names import is_retired
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.errors import StagingLostError
 from bookkeeper.streams.formats.sink_marker import encode_marker
 from bookkeeper.streams.maintenance import maintain
-from bookkeeper.streams.publishing import publisher, removal
+from bookkeeper.streams.publishing import publisher
 from bookkeeper.streams.publishing.targets import extended
 from bookkeeper.topics.catalog import Topics
 from tests.support.interleaving import before
@@ -177,15 +178,15 @@ async def test_a_sink_that_is_used_during_its_removal_stays(ns, event):
     await publish(ns, "s", 0, "a")
     await ns.delete("a")
     events = {"create": lambda: ns.create("a"), "stage": lambda: ns.stage("s", 1)}
-    with before(removal, "_delete", events.get(event, lambda: publish(ns, "s", 1, "b"))):
+    with before(stored_sinks, "_delete_records", events.get(event, lambda: publish(ns, "s", 1, "b"))):
         assert await sinks(ns) == ["s"]
-    with before(removal, "_delete", lambda: publish(ns, "s", 2, "b")), pytest.raises(StreamConflictError):
+    with before(stored_sinks, "_delete_records", lambda: publish(ns, "s", 2, "b")), pytest.raises(StreamConflictError):
         await ns.delete_sink("s")
 
 
 async def test_a_run_begins_although_maintenance_removes_its_empty_sink(ns):
     await ns.context.tree.make("/ns/.sinks/s/staging")
-    with before(ns.context.tree, "create", ns.maintain):
+    with before(ns.context.tree, "commit", ns.maintain):
         await ns.stage("s", 0)
     assert await sinks(ns) == ["s"]
 
@@ -195,7 +196,7 @@ async def test_an_unfinished_publish_goes_with_its_streams(ns, monkeypatch):
         raise ServiceUnavailable("the driver has died")
 
     monkeypatch.setattr(publisher, "SEGMENTS_PER_TRANSACTION", 1)
-    with before(publisher.Publisher, "finish", fail), pytest.raises(ServiceUnavailable):
+    with before(publisher.Publisher, "_publish_parts", fail), pytest.raises(ServiceUnavailable):
         await publish(ns, "s", 0, "a", "b")
     for name in "ab":
         await ns.delete(name)

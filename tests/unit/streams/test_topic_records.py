@@ -24,8 +24,8 @@ from bookkeeper import (
 )
 from bookkeeper.errors import MetadataStoreError
 from bookkeeper.namespace.tools.search import contains
-from bookkeeper.streams.named_segments import NamedSegments
 from bookkeeper.streams.reading.starts import SequenceId, parse_start
+from bookkeeper.streams.segments.named import NamedSegments
 from bookkeeper.topics import consumer
 from bookkeeper.topics.producer import partition_of_key
 from tests.support.monitored import monitored  # noqa: F401

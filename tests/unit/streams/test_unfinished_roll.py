@@ -10,12 +10,12 @@ from bookkeeper.errors import BKError, StreamError
 from bookkeeper.spark.options import ReadOptions
 from bookkeeper.spark.planning import snapshot_by_id
 from bookkeeper.streams.dlsn import DLSN
-from bookkeeper.streams.named_segments import NamedSegments
 from bookkeeper.streams.reading.cursor import SegmentCursor
 from bookkeeper.streams.reading.scan import Scan
 from bookkeeper.streams.reading.seek import RangePlanner, ScanOptions
 from bookkeeper.streams.reading.starts import EARLIEST, LATEST, SequenceId
 from bookkeeper.streams.segments import abandoned
+from bookkeeper.streams.segments.named import NamedSegments
 from bookkeeper.streams.stream import Stream
 from bookkeeper.topics.offsets import stream_offsets
 from tests.support.fake_bookie import FakeLedger

@@ -7,6 +7,7 @@ import pytest
 from bookkeeper import Namespace, TruncatedError
 from bookkeeper.errors import StreamMetadataError, StreamNotFoundError
 from bookkeeper.metadata.tree import Create, Delete, TransactionLimits
+from bookkeeper.streams.catalog import deletion
 from bookkeeper.streams.catalog.paths import completed_name, inprogress_name
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.reading.seek import check_retained
@@ -85,16 +86,20 @@ async def test_a_rename_after_the_listing_is_not_taken_for_a_truncation(ns):
 
 @pytest.mark.parametrize("skip", [False, True])
 @pytest.mark.parametrize("left", ["nothing", "open segment"])
-async def test_an_open_reader_reports_a_deletion_that_has_left_no_completed_segment(ns, left, skip):
+async def test_an_open_reader_reports_a_deletion_that_has_left_no_completed_segment(ns, left, skip, monkeypatch):
+    monkeypatch.setattr(deletion, "MAX_SEGMENTS", 1)
     paths = await fill(ns, 3, completed=False)
     async with ns.open_reader("a", DLSN(3, 0, 0), tail=False, skip_truncated=skip, recover_abandoned=False) as reader:
-        await interrupt(ns, paths.root if left == "nothing" else paths.segment(inprogress_name(3)), "delete", "a")
+        await interrupt(ns, paths.root, "delete", "a")
+        if left == "nothing":  # as Java and release 0.7.0 leave it
+            await ns.context.tree.delete(paths.segment(inprogress_name(3)))
         for _ in range(2):
             with pytest.raises(StreamNotFoundError, match="being deleted"):
                 await numbers(reader)
 
 
-async def test_a_partial_deletion_does_not_move_the_end_of_the_stream(ns):
+async def test_a_partial_deletion_does_not_move_the_end_of_the_stream(ns, monkeypatch):
+    monkeypatch.setattr(deletion, "MAX_SEGMENTS", 1)
     paths = await fill(ns, 4, completed=False)
     options = {"tail": False, "recover_abandoned": False}
     async with ns.open_reader("a", DLSN(3, 0, 0), **options) as ahead, ns.open_reader("a", DLSN(1, 0, 0)) as behind:

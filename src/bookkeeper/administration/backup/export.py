@@ -30,7 +30,7 @@ from ...metadata.cluster_state.restores import RestoreRecords
 from ...metadata.formats import ledger as ledger_format
 from ...metadata.scan import StoredLedger
 from ...runtime.concurrency import AT_ONCE, concurrently
-from ...streams.catalog.paths import IDENTIFIER
+from ...streams.catalog import layout
 from ..progress import Progress, ProgressCallback, ignore
 from .namespaces import read_namespace
 from .stream_copy import open_ledgers
@@ -104,7 +104,7 @@ async def _read_with_open_ledgers(driver: MetadataDriver, namespace: str) -> tup
         ledgers.update({ledger.id: ledger for ledger in await _export(driver, ids)})
 
     nodes = await read_namespace(driver.tree, namespace, export)
-    segments = {node.path: node.data for node in nodes if f"/{IDENTIFIER}/ledgers/" in node.path}
+    segments = {node.path: node.data for node in nodes if f"/{layout.STREAM_ROOT}/ledgers/" in node.path}
     return nodes, {each: ledgers[each] for each in open_ledgers(segments) if each in ledgers}
 
 

@@ -33,7 +33,7 @@ from ...metadata.cluster_state.backup_file import (
     parse_backup,
 )
 from ...runtime import Runtime
-from ...streams.catalog.paths import IDENTIFIER
+from ...streams.catalog import layout
 from ...topics.topic import OFFSETS_TOPIC
 from ...topics.topic_list import topics_in
 from .rotation import belongs_to_rotation
@@ -146,7 +146,7 @@ def verify(file: BinaryIO) -> BackupInfo:
             counts["format_level"] = line.format_level
         elif isinstance(line, TreeNode) and line.path == line.namespace:
             namespaces.append(line.path)
-        elif isinstance(line, TreeNode) and line.path.endswith(f"/{IDENTIFIER}"):
+        elif isinstance(line, TreeNode) and line.path.endswith(f"/{layout.STREAM_ROOT}"):
             counts["streams"] += 1
         elif isinstance(line, TreeNode):
             with suppress(StreamMetadataError):  # a newer format is restored all the same

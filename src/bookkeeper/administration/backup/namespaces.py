@@ -21,19 +21,20 @@ import asyncio
 import json
 import re
 from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
-from itertools import count, groupby
+from itertools import count
 from urllib.parse import unquote
 
-from ...errors import RecordExists, ServiceUnavailable, StreamMetadataError
+from ...errors import ServiceUnavailable, StreamMetadataError
 from ...metadata.cluster_state.backup_file import BackupError, TreeNode
 from ...metadata.tree import Node, RecordTree, parent_of
 from ...metadata.uri import parse_service_uri
-from ...runtime.concurrency import AT_ONCE, concurrently, gather_bounded
-from ...streams.catalog.intents import INTENTS
+from ...runtime.concurrency import AT_ONCE, gather_bounded
+from ...streams.catalog import layout
+from ...streams.catalog.namespaces import bind
 from ...streams.catalog.naming import is_reserved
-from ...streams.catalog.paths import IDENTIFIER, RENAMING, SIDE_RECORDS, TRANSACTIONS, LogPaths
-from ...streams.catalog.staging import SINKS
+from ...streams.catalog.paths import RENAMING, LogPaths
+from ...streams.catalog.records import create_if_missing
+from ...streams.catalog.restores import create_records
 from ...streams.formats.binding import HEAD, Binding, decode_binding
 from ...streams.formats.sink_marker import State as PublishState
 from ...streams.formats.sink_marker import decode_marker
@@ -47,10 +48,21 @@ from .stream_copy import ATTEMPTS, Nodes, OnOpen, StreamCopy, child_paths, read_
 ROUNDS = 5
 """How often a backup catches up with changes. Those that it then lacks count as made after the backup."""
 
-_LEAVES = "|".join(re.escape(each.directory) + "/[^/]+" * each.has_children for each in SIDE_RECORDS)
-_BY_LIFE = "|".join(re.escape(each.directory) for each in SIDE_RECORDS if each.by_life)
-_CHILDLESS = re.compile(rf"/({re.escape(INTENTS)}|(\.retired|\.receipts/[^/]+|{_LEAVES})/[^/]+)$")
-_NAMED_BY_ID = re.compile(rf"(?P<home>.*)/(?:{_BY_LIFE})/(?P<stream>[^/]+)\.(?P<id>\d+)(?=/|$)")
+
+def _unlisted_records(directory: layout.Directory) -> str | None:
+    """Return a pattern for the paths in a directory below which a backup does not look, or None if there are none."""
+    name = re.escape(directory.name)
+    if directory.backup is layout.Backup.OMITTED:
+        return name
+    if not directory.depth or directory.format is layout.Format.LOCK:
+        return None
+    return name + "/[^/]+" * directory.depth
+
+
+_UNLISTED = "|".join(filter(None, map(_unlisted_records, layout.NAMESPACE_DIRECTORIES)))
+_CHILDLESS = re.compile(rf"/({_UNLISTED})$")
+_BY_INCARNATION = "|".join(re.escape(row.name) for row in layout.LAYOUT if row.scope is layout.Scope.INCARNATION)
+_NAMED_BY_ID = re.compile(rf"(?P<home>.*)/(?:{_BY_INCARNATION})/(?P<stream>[^/]+)\.(?P<id>\d+)(?=/|$)")
 
 
 async def select_namespaces(
@@ -74,7 +86,7 @@ async def select_namespaces(
 
 async def belongs_to(tree: RecordTree, path: str, uri: str, instance_id: str) -> bool:
     """Return whether the namespace keeps its ledgers in this cluster."""
-    node, cluster = await tree.get_many([path, f"{path}/.cluster"])
+    node, cluster = await tree.get_many([path, layout.CLUSTER.below(path)])
     if cluster is not None and cluster.data:
         return cluster.data == instance_id.encode()
     if node is None:
@@ -117,7 +129,7 @@ class _NamespaceCopy:
         self._path = path
         self._on_open = on_open
         self._topics = f"{path}/{DIRECTORY}/topics"
-        self._sinks = f"{path}/{SINKS}"
+        self._sinks = layout.SINKS.below(path)
         self._streams: dict[str, StreamCopy] = {}
         """By root node."""
 
@@ -253,14 +265,14 @@ class _NamespaceCopy:
         """Read the nodes that concern no single stream, and those that deleted streams have left behind."""
         taken = {self._topics, parts_directory(self._topics), self._sinks}
         for root, stream in self._streams.items():
-            taken.update(stream.paths.side_records(stream.nodes[root].write_id))
+            taken.update(stream.paths.external_records(stream.nodes[root].write_id))
 
         def wanted(path: str) -> bool:
             return path not in taken and (parent_of(path) != self._path or self._is_shared(path))
 
         nodes = await _read_below(self._tree, [self._path], wanted)
-        for kind in (each for each in SIDE_RECORDS if not each.by_life):
-            found = [path for path in nodes if parent_of(path) == f"{self._path}/{kind.directory}"]
+        for kind in (row for row in layout.LAYOUT if row.scope is layout.Scope.STREAM_NAME):
+            found = [path for path in nodes if parent_of(path) == kind.below(self._path)]
             owners = {LogPaths(self._path, kind.stream_of(path.rpartition("/")[2])).root: path for path in found}
             for root in await read_nodes(self._tree, owners):  # a new stream of that name must not inherit them
                 del nodes[owners[root]]
@@ -280,46 +292,30 @@ def _is_publishing(path: str, marker: Node) -> bool:
 
 def shows_transactions(node: TreeNode) -> bool:
     """Return whether a record is the notice of a Kafka transaction, or a stream's index of aborted records."""
-    notices = f"{node.namespace}/{TRANSACTIONS}/producers/"
-    return node.path.startswith(notices) or node.path.endswith(f"/{IDENTIFIER}/aborted")
+    notices = f"{layout.TRANSACTIONS.below(node.namespace)}/producers/"
+    return node.path.startswith(notices) or node.path.endswith(f"/{layout.STREAM_ROOT}/aborted")
 
 
 async def write_namespace(tree: RecordTree, nodes: Sequence[TreeNode], uri: str) -> None:
     """Create a namespace from its backup, bound to the cluster at `uri`. May be repeated after an interruption."""
     binding, *rest = nodes
-    await tree.make(binding.path)
-    notices = (
-        f"{binding.path}/{TRANSACTIONS}"  # they are outdated, so only an empty directory asks for their rebuilding
-    )
-    rest = [node for node in rest if not node.path.startswith(f"{notices}/")]
-    rest = [node.model_copy(update={"data": b""}) if node.path == notices else node for node in rest]
-    await _create_all(tree, {node.path: node.data for node in rest if not _NAMED_BY_ID.match(node.path)})
+    await create_if_missing(tree, binding.path)
+    rebuilt = [row.below(binding.path) for row in layout.LAYOUT if row.backup is layout.Backup.REBUILT]
+    rest = [node for node in rest if not any(node.path.startswith(f"{directory}/") for directory in rebuilt)]
+    rest = [node.model_copy(update={"data": b""}) if node.path in rebuilt else node for node in rest]
+    await create_records(tree, {node.path: node.data for node in rest if not _NAMED_BY_ID.match(node.path)})
     roots = [node for node in rest if is_stream_root(node.path)]
     created = await tree.get_many([root.path for root in roots])
     new_ids = {(old.path, old.stamp): new.write_id for old, new in zip(roots, created, strict=True) if new is not None}
     renamed = {}
     for node in rest:
         if match := _NAMED_BY_ID.match(node.path):
-            new_id = new_ids.get((f"{match['home']}/{unquote(match['stream'])}/{IDENTIFIER}", int(match["id"])))
+            new_id = new_ids.get((f"{match['home']}/{unquote(match['stream'])}/{layout.STREAM_ROOT}", int(match["id"])))
             # Records of a deleted stream get a leading zero, so that they never match an id in the new store.
             name = f"0{match['id']}" if new_id is None or match["id"].startswith("0") else new_id
             renamed[f"{node.path[: match.start('id')]}{name}{node.path[match.end() :]}"] = node.data
-    await _create_all(tree, renamed)
-    await tree.write(binding.path, rebound(binding.data, uri))
-
-
-async def _create_all(tree: RecordTree, records: dict[str, bytes]) -> None:
-    async def create(path: str) -> None:
-        with suppress(RecordExists):  # created before an interruption
-            await tree.create(path, records[path])
-
-    def depth(path: str) -> int:
-        return path.count("/")
-
-    for _, level in groupby(sorted(records, key=depth), depth):
-        paths = list(level)
-        for start in range(0, len(paths), AT_ONCE):
-            await concurrently(map(create, paths[start : start + AT_ONCE]))
+    await create_records(tree, renamed)
+    await bind(tree, binding.path, rebound(binding.data, uri), replace=True)
 
 
 def rebound(binding: bytes, uri: str) -> bytes:

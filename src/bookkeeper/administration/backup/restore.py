@@ -27,6 +27,7 @@ from ...restoring.access_copy import ACCESS_COPY_FORMAT, AccessCopy
 from ...restoring.baseline import BASELINE_FORMAT, summarise
 from ...runtime import Runtime
 from ...runtime.concurrency import AT_ONCE, concurrently
+from ...streams.catalog.namespaces import bind
 from ...streams.namespaces.discovery import is_bound
 from ...types import parse_bookie_id
 from ..progress import Progress, ProgressCallback, ignore
@@ -114,7 +115,7 @@ async def restore(
                 loaded += sum(isinstance(line, Ledger) for line in batch)
                 progress(Progress("restoring ledgers", loaded, backup.ledgers))
         elif (node := await driver.tree.get(path, fresh=True)) and is_bound(node):
-            await driver.tree.write(path, rebound(node.data, uri), node.version)
+            await bind(driver.tree, path, rebound(node.data, uri), replace=True)
             kept.append(path)
         else:
             progress(Progress(f"restoring namespace {path}"))

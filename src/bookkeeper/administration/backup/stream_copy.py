@@ -17,8 +17,9 @@ from ...errors import BookKeeperError
 from ...metadata.cluster_state.backup_file import BackupError
 from ...metadata.tree import Node, RecordTree
 from ...runtime.concurrency import AT_ONCE, gather_bounded
+from ...streams.catalog import layout
 from ...streams.catalog.pages import is_page
-from ...streams.catalog.paths import COMPLETED, RENAMING, SIDE_RECORDS, LogPaths
+from ...streams.catalog.paths import COMPLETED, RENAMING, LogPaths
 from ...streams.formats.segment import Truncation, decode_segment
 
 ATTEMPTS = 1000
@@ -85,12 +86,13 @@ class StreamCopy:
         segments = await self._cached(listed)
         if len(segments) < len(listed):  # the cache may have older ones that are gone too
             segments = {path: segments[path] for path in await child_paths(tree, paths.segments) if path in segments}
-        leaves = {*paths.fixed}.difference(paths.directories)
+        leaves = {row.below(paths.root) for row in layout.STREAM_DIRECTORIES if row.depth == 0}
         leaves |= {paths.segments, paths.subscribers, paths.lock, paths.read_lock}
         below = await self._below([path for path in own if path not in leaves])
-        outside = await read_nodes(tree, sides := paths.side_records(root.write_id))
-        for kind, path in zip(SIDE_RECORDS, sides, strict=True):
-            if kind.has_children and path in outside:
+        external = paths.external_records(root.write_id)
+        outside = await read_nodes(tree, external)
+        for path, directory in external.items():
+            if directory.has_nested_children and path in outside:
                 outside |= await self._cached(await child_paths(tree, path))
         if ledger_ids := open_ledgers({path: node.data for path, node in segments.items()}):
             await self._on_open(ledger_ids)

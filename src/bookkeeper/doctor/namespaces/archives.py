@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from ... import Namespace, OffloadedFiles, RetentionMode, StreamPolicy
 from ...errors import StreamNotFoundError
 from ...streams.archive.allowed import archive_address
-from ...streams.retention.offloaded import offloaded_streams
+from ...streams.catalog.offloads import offloaded_streams
 from ...streams.stream import Stream
 from ...topics.catalog import Topics
 from ..findings import Finding, Severity
@@ -57,7 +57,7 @@ async def _examine(stream: Stream, policy: StreamPolicy, found: _Found) -> None:
     for archive in sorted(set(map(archive_address, refused))):
         found.refused.setdefault(archive, []).append(stream.name)
     found.gaps += [f"{stream.name} ({gap[0]} to {gap[-1]})" for gap in await stream.history.gaps()]
-    async with aclosing(stream.offloads.hidden(stream.records.life)) as hidden:
+    async with aclosing(stream.offloads.hidden(stream.records.incarnation)) as hidden:
         has_hidden = await anext(hidden, None) is not None
     retention = policy.retention
     expires = bool(copies) and retention is not None and retention.mode is RetentionMode.AUTO

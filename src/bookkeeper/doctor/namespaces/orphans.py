@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 
 from ... import Namespace
-from ...streams.segments.orphans import read_intents
+from ...streams.catalog.intents import read_intents
 from ..findings import Finding, Severity
 from ..snapshot import LedgerTally
 from ..wording import some_ledgers

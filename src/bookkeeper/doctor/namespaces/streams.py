@@ -17,8 +17,8 @@ from ...errors import (
     NotFoundError,
     StreamMetadataError,
 )
-from ...streams.catalog.namespaces import decode_settings, settings_path
-from ...streams.catalog.paths import SETTINGS
+from ...streams.catalog.layout import STREAM_SETTINGS
+from ...streams.catalog.settings import decode_settings, settings_path
 from ...streams.maintenance import RECOVERED_AT_ONCE
 from ...streams.namespaces.discovery import find_namespaces
 from ...streams.reading.queries import last_record
@@ -145,8 +145,8 @@ async def _ends_in_gap(stream: Stream) -> bool:
 async def _unused_limits(namespace: Namespace) -> list[Finding]:
     """Report the policies whose retention has a limit, but is off. Releases up to 0.7.0 stored that by default."""
     tree, path = namespace.context.tree, namespace.path
-    listing = await tree.children(f"{path}/{SETTINGS.directory}")
-    names = [None, *map(SETTINGS.stream_of, listing.names if listing else ())]
+    listing = await tree.children(STREAM_SETTINGS.below(path))
+    names = [None, *map(STREAM_SETTINGS.stream_of, listing.names if listing else ())]
     paths = [settings_path(path, name) for name in names]
     found = []
     for name, record, node in zip(names, paths, await tree.get_many(paths), strict=True):

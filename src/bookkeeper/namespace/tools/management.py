@@ -13,12 +13,12 @@ from collections.abc import Sequence
 
 from ...errors import IncorrectParameterError, NotFoundError, NotOwnerError
 from ...runtime.concurrency import gather_bounded
+from ...streams.catalog.offloads import Offloaded
 from ...streams.compaction.compactor import Compacted
 from ...streams.dlsn import DLSN, position_text
 from ...streams.reading.queries import count_records
 from ...streams.reading.starts import EARLIEST
 from ...streams.retention.choice import OffloadedFiles
-from ...streams.retention.offloaded import Offloaded
 from ...streams.retention.truncation import Retained
 from ...streams.stream import Stream
 from ...topics.offloaded_files import offloaded_partitions
@@ -46,7 +46,7 @@ class StreamManager:
         return names, [] if complete else await self._context.logs.parents(self._name, names)
 
     async def identity(self) -> int:
-        return (await Stream.load(self._context, self._name)).records.life
+        return (await Stream.load(self._context, self._name)).records.incarnation
 
     async def truncation_risk(self, before: DLSN) -> str | None:
         return await (await Stream.load(self._context, self._name)).truncation_risk(before)
@@ -58,7 +58,7 @@ class StreamManager:
         """Return the stream's identity, and what becomes of its offloaded files if it has any."""
         stream = await Stream.load(self._context, self._name)
         choice = await stream.files.check_deletion(files)
-        return stream.records.life, choice if stream.offloads.was_listed else None
+        return stream.records.incarnation, choice if stream.offloads.was_listed else None
 
     async def delete(self, identity: int | None, files: OffloadedFiles | None, *, ignore_topic: bool = False) -> None:
         await self._namespace._delete(self._name, identity, 30.0, ignore_topic, files)
@@ -66,7 +66,7 @@ class StreamManager:
     async def hidden_files(self) -> Sequence[Offloaded]:
         """Return the offloaded copies that are truncated, but whose files have not been deleted, oldest first."""
         stream = await Stream.load(self._context, self._name)
-        return [copy async for copy in stream.offloads.hidden(stream.records.life)][::-1]
+        return [copy async for copy in stream.offloads.hidden(stream.records.incarnation)][::-1]
 
     async def compact(self) -> Compacted:
         """Compact however little has changed. Raises `IncorrectParameterError` without a compaction policy."""

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from ...streams.catalog.offloads import Offloaded
 from ...streams.formats.records import END_TXID
 from ...streams.formats.segment import SegmentMetadata, Truncation
 from ...streams.reading.queries import sequence_id_before
 from ...streams.reading.records import Record
 from ...streams.reading.starts import SequenceId
-from ...streams.retention.offloaded import Offloaded
 from ...streams.segments.windows import Focus, Window, omits_older
 from ...streams.stream import Stream
 from ..namespace import Namespace

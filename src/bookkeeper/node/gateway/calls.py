@@ -7,7 +7,6 @@ That excludes comparing and sorting by value, which would reveal a secret withou
 from __future__ import annotations
 
 import asyncio
-import re
 import secrets
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -26,13 +25,10 @@ from ...metadata.stores.etcd import messages
 from ...metadata.stores.etcd.messages import Method
 from ...runtime import Runtime
 from ...security.access import Holder
-from .writer_rules import LEASE_BITS, PRIVATE, WriterRules
+from .writer_rules import LEASE_BITS, PRIVATE, SECRET, WriterRules
 
 METHODS = [each for each in vars(messages).values() if isinstance(each, Method)]
 """grpclib responds to any other method with UNIMPLEMENTED."""
-
-SECRET = re.compile(rb"/\.kafka/(parts/)?credentials(/|$)")
-"""Matches the keys of the SCRAM credentials, in any namespace."""
 
 SESSION = 1
 """The id of every reader's session. etcd has no such lease, because a reader owns no record."""

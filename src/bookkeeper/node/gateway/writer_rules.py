@@ -1,34 +1,69 @@
 """Decides which etcd requests a profile with the role `write` may send (spec cluster §11). No I/O.
 
-Everything is refused unless it is listed here. The rules see decoded requests, which have only declared fields.
+Everything is refused unless it is listed here, or allowed by the layout of namespaces (`streams.catalog.layout`).
+The rules see decoded requests, which have only declared fields.
 """
 
 from __future__ import annotations
 
 import hashlib
 import re
+from collections.abc import Iterable
 from typing import Any
 
 from ...metadata.stores.etcd.keys import prefixed
 from ...metadata.stores.etcd.messages import EQUAL, MOD_REVISION, VALUE
+from ...streams.catalog import layout
+from ...streams.catalog.layout import Access
 from ...streams.formats.binding import HEAD
 
-PRIVATE = re.compile(rb"/\.kafka/(parts/)?(credentials|acls)(/|$)|/\.profiles(/|$)|/\.restore/[^/]*/profiles(/|$)")
+
+def _any_of(directories: Iterable[str]) -> bytes:
+    """Return a pattern that matches each of these paths below a namespace."""
+    return b"(%s)" % b"|".join(re.escape(name.encode()) for name in sorted(directories))
+
+
+def _ancestors(name: str) -> list[str]:
+    """Return the directories between a namespace and one of its records, such as `.config` for `.config/streams`."""
+    components = name.split("/")
+    return ["/".join(components[:count]) for count in range(1, len(components))]
+
+
+_WRITABLE = [row.name for row in layout.NAMESPACE_DIRECTORIES if row.access is Access.WRITE]
+_CREATABLE = [row.name for row in layout.NAMESPACE_DIRECTORIES if row.access is Access.CREATE]
+_ABOVE_WRITABLE = {ancestor for name in _WRITABLE for ancestor in _ancestors(name)}
+_UNREADABLE = [row.name for row in layout.NAMESPACE_DIRECTORIES if row.access is Access.NONE]
+_SECRET = [row.name for row in layout.NAMESPACE_DIRECTORIES if row.is_secret]
+assert all(row.access is Access.WRITE for row in layout.STREAM_DIRECTORIES), "one rule covers all of a stream's root"
+
+SECRET = re.compile(rb"/%s(/|$)" % _any_of(_SECRET))
+"""Matches the keys whose values neither a reader nor a writer may read, in any namespace."""
+
+PRIVATE = re.compile(rb"/%s(/|$)|/\.profiles(/|$)|/\.restore/[^/]*/profiles(/|$)" % _any_of(_UNREADABLE))
 """Matches the keys whose values a writer may not read, in any namespace."""
 
-_RECORDS = rb"(ledgers|underreplication/ledgers|fences|removals)/.+"
+# A record of the tree has the key `tree/<depth>/<path>`. The same key with a final slash counts its children's changes.
 _PLAIN = rb"tree/\d\d(/[^./][^/]*)*"
 """A path without reserved names: a namespace, a stream, or a directory of either."""
 
-_OF_STREAMS = rb"config/streams|retention|offload|retired|intents|receipts|sinks"
-_OF_TOPICS = rb"kafka/transactions|kafka/(parts/)?(topics|growths|replication-factors)"
-_REPORTS = rb"tree/03/\.restore/[^/]+/(slow-[^/]+|backup-request)"
-
-_CHANGEABLE = re.compile(
-    rb"%s|%s|%s(/|/<default>/.*|/\.(%s|%s)(/.*)?)?" % (_RECORDS, _REPORTS, _PLAIN, _OF_STREAMS, _OF_TOPICS), re.DOTALL
+_CHANGEABLE_KEYS = (
+    rb"(ledgers|underreplication/ledgers|fences|removals)/.+",
+    rb"tree/03/\.restore/[^/]+/(slow-[^/]+|backup-request)",
+    rb"%s/?" % _PLAIN,
+    rb"%s/%s/.*" % (_PLAIN, re.escape(layout.STREAM_ROOT.encode())),
+    rb"%s/%s(/.*)?" % (_PLAIN, _any_of(_WRITABLE)),
 )
-_KEPT = re.compile(rb"idgen/\d{1,3}|%s/\.(config/|kafka/?|kafka/parts/?)|tree/03/\.restore/[^/]+/" % _PLAIN)
-"""The keys that it may write but not delete: counters, and the directories through which backups find the ACLs."""
+_CHANGEABLE = re.compile(b"|".join(_CHANGEABLE_KEYS), re.DOTALL)
+"""The keys that a writer may put and delete."""
+
+_KEPT_KEYS = (
+    rb"idgen/\d{1,3}",
+    rb"tree/03/\.restore/[^/]+/",
+    rb"%s/%s/" % (_PLAIN, _any_of(_ABOVE_WRITABLE)),
+    rb"%s/%s" % (_PLAIN, _any_of(_CREATABLE)),
+)
+_KEPT = re.compile(b"|".join(_KEPT_KEYS))
+"""The keys that a writer may put but not delete: counters, and the directories that it may only create."""
 
 LEASE_BITS = 32
 """The random part of a lease's id. The rest derives from the profile's name, so every gateway knows the owner."""

@@ -6,8 +6,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
+from ...streams.catalog.offloads import Offloaded
 from ...streams.formats.visibility import ALL_VISIBLE, Visibility
-from ...streams.retention.offloaded import Offloaded
 
 
 @dataclass(frozen=True, slots=True)

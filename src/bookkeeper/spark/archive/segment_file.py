@@ -23,7 +23,7 @@ from pyarrow import fs
 
 from ... import Codec, SchemaError, StreamSchema
 from ...streams.archive.parquet import CODEC, RAW_PAYLOAD, ROW, SEGMENT, SUMS, chunk_rows, open_copy, opened
-from ...streams.retention.offloaded import Offloaded
+from ...streams.catalog.offloads import Offloaded
 from ...streams.rows.arrow import decode_rows
 from ...streams.rows.evolution import check_storable
 from ...streams.rows.types import DataType, struct_of

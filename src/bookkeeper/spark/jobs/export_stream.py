@@ -57,7 +57,7 @@ class StreamExport:
             namespace = here.client
             self.identity = {
                 "stream": f"{namespace.path}/{self.stream}",
-                "stream_id": here.run(namespace.context.offloads(self.stream).life()),
+                "stream_id": here.run(namespace.context.offloads(self.stream).incarnation()),
                 "instance_id": here.run(namespace.client.context.driver.instance_id()),
                 "where": given.get("where"),
             }

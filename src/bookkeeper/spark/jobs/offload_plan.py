@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
+from ...streams.catalog.offloads import Offloaded
 from ...streams.dlsn import DLSN
 from ...streams.formats.segment import SegmentMetadata, Truncation
 from ...streams.retention.choice import MIN_KEPT
-from ...streams.retention.offloaded import Offloaded
 
 
 class Deletion(NamedTuple):

@@ -30,10 +30,11 @@ from ...runtime.real import RealRuntime
 from ...streams.archive.allowed import checked_archive
 from ...streams.archive.layout import FileOwner, folder_of
 from ...streams.archive.parquet import COLUMNS, RAW_PAYLOAD, contents, open_copy
+from ...streams.catalog.offloads import Offloaded, SegmentTruncatedError
 from ...streams.dlsn import DLSN, LOWER_BOUND
 from ...streams.formats.segment import SegmentMetadata, Truncation
 from ...streams.reading.archived import differs_from_ledger, ledger_contents
-from ...streams.retention.offloaded import Offloaded, SegmentTruncatedError, compacted_error
+from ...streams.retention.offloaded import compacted_error
 from ...streams.stream import Stream
 from ...topics.archive_checks import ask_brokers
 from ...topics.catalog import Topics
@@ -284,7 +285,7 @@ async def _decided_segments(stream: Stream) -> Sequence[SegmentMetadata]:
 
 async def _plan_stream(namespace: Namespace, job: OffloadJob, name: str, completed_before: int) -> StreamPlan:
     index = namespace.context.offloads(name)
-    life = await index.life()
+    life = await index.incarnation()
     stream = await Stream.load(namespace.context, name)
     segments = await _decided_segments(stream)
     done = await index.load(range(segments[0].number, segments[-1].last_number + 1) if segments else range(0))

@@ -15,9 +15,9 @@ import pyarrow as pa
 
 from ... import CorruptEntryError, Namespace
 from ...errors import BKError, NoSuchLedgerOnMetadataError, StreamNotFoundError
+from ...streams.catalog.offloads import Offloaded
 from ...streams.formats.segment import SegmentMetadata
 from ...streams.reading.cursor import SegmentCursor
-from ...streams.retention.offloaded import Offloaded
 from ...streams.stream import Stream
 from ..archive.ranges import ArchivedRange
 from ..planning import EntryRange

@@ -11,9 +11,9 @@ from typing import Any
 
 from ...errors import BookKeeperError
 from ...runtime.concurrency import gather_bounded
+from ...streams.catalog.offloads import Offloaded
 from ...streams.dlsn import DLSN
 from ...streams.reading.seek import RangePlanner
-from ...streams.retention.offloaded import Offloaded
 from ..planning import AT_ONCE
 from .offsets import Offset, Positions
 from .subscription import topic_partition

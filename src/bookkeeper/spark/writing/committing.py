@@ -23,7 +23,8 @@ from typing import NamedTuple
 from ... import EpochConflictError, Namespace, PublishKey, SegmentDraft, TxidOrderError
 from ...errors import BookKeeperError, NotOwnerError, ServiceUnavailable, StreamConflictError, StreamNotFoundError
 from ...streams.catalog.naming import stream_name
-from ...streams.catalog.staging import run_path, sink_path
+from ...streams.catalog.sinks import sink_path
+from ...streams.catalog.staging import run_path
 from ...streams.dlsn import DLSN
 from ...streams.formats.sink_marker import Decision, decide
 from ...streams.formats.sink_marker import State as PublishState

@@ -34,7 +34,8 @@ from ...errors import BookKeeperError, StreamNotFoundError
 from ...runtime.concurrency import gather_bounded
 from ...runtime.tasks import TaskScope
 from ...streams.catalog.naming import stream_name
-from ...streams.catalog.staging import run_path, sink_path
+from ...streams.catalog.sinks import sink_path
+from ...streams.catalog.staging import run_path
 from ...streams.formats.records import END_TXID
 from ...streams.formats.sink_marker import Marker
 from ...streams.formats.sink_marker import State as PublishState

@@ -1,12 +1,10 @@
 """The archives in which a namespace's offloaded files may be opened or deleted (spec streams §18.3).
 
-    <namespace>/.archives    {"addresses":["s3://bucket/path"],"v":1}
-
 A profile with the role `write` can store any address in an offload index, and servers open it with their own
-permissions. That role cannot change this record, and no receipt restores it.
+permissions. That role cannot change the list (`catalog.archives`), and no receipt restores it.
 
-A namespace of an earlier release has no such record, and then no address is refused. The first broker, console or round
-of maintenance creates the record from the archives that are in use.
+A namespace of an earlier release has no list, and then no address is refused. The first broker, console or round
+of maintenance creates the list from the archives that are in use.
 """
 
 from __future__ import annotations
@@ -14,26 +12,16 @@ from __future__ import annotations
 import shlex
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import NamedTuple
 
-from ...errors import NotFoundError, RecordExists, StreamMetadataError
+from ...errors import NotFoundError
 from ...metadata.stores.records.store import RoleRefused
-from ...metadata.transactions import TreeTransaction, transact
 from ...metadata.tree import RecordTree
-from ...record_format import RecordFormat, Style
-from ..retention.offloaded import listed_addresses
+from ..catalog import layout
+from ..catalog.archives import change_archives, read_archives
+from ..catalog.offloads import listed_addresses
 from .errors import ArchiveError
 from .layout import archive_of, folder_of
 from .location import Location, LocationError
-
-ARCHIVES = ".archives"
-
-
-class _Stored(NamedTuple):
-    addresses: list[str]
-
-
-_FORMAT = RecordFormat(_Stored, "list of archives", Style.SORTED, StreamMetadataError, closed=True)
 
 
 class AllowedArchives:
@@ -42,12 +30,10 @@ class AllowedArchives:
     def __init__(self, tree: RecordTree, namespace: str) -> None:
         self._tree = tree
         self._namespace = namespace
-        self._path = f"{namespace}/{ARCHIVES}"
 
     async def stored(self) -> list[str] | None:
         """Return the addresses, or None if the namespace has no list yet."""
-        node = await self._tree.get(self._path, fresh=True)
-        return None if node is None else _FORMAT.decode(node.data, self._path).addresses
+        return await read_archives(self._tree, self._namespace)
 
     async def in_effect(self) -> list[str]:
         """Return the addresses, or those that the list will start with."""
@@ -74,9 +60,9 @@ class AllowedArchives:
 
     async def start_list(self) -> None:
         """Store the list unless it exists, or the client's role may not."""
-        if await self._tree.get(self._path) is None:
-            with suppress(RecordExists, RoleRefused):
-                await self._tree.create(self._path, _FORMAT.encode(_Stored(await self._in_use())))
+        if await self._tree.get(layout.ARCHIVES.below(self._namespace)) is None:
+            with suppress(RoleRefused):
+                await self._change(lambda addresses: addresses)
 
     async def add(self, address: str) -> None:
         """Allow an archive. Raises `LocationError`, and `RoleRefused` unless the client is an administrator."""
@@ -91,12 +77,10 @@ class AllowedArchives:
         await self._change(lambda addresses: [each for each in addresses if each not in spellings])
 
     async def _change(self, change: Callable[[list[str]], list[str]]) -> None:
-        async def store(tx: TreeTransaction) -> None:
-            node = await tx.get(self._path)
-            old = await self._in_use() if node is None else _FORMAT.decode(node.data, self._path).addresses
-            tx.put(self._path, _FORMAT.encode(_Stored(change(old))))
+        async def changed(stored: list[str] | None) -> list[str]:
+            return change(await self._in_use() if stored is None else stored)
 
-        await transact(self._tree, store)
+        await change_archives(self._tree, self._namespace, changed)
 
     async def _in_use(self) -> list[str]:
         found = set()

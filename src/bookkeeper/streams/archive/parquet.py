@@ -23,10 +23,10 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 from pyarrow import fs
 
+from ..catalog.offloads import Offloaded
 from ..dlsn import DLSN
 from ..formats.keyed import Codec, encode_keyed
 from ..formats.stored import StoredRecords
-from ..retention.offloaded import Offloaded
 from .contents import Contents
 from .errors import ArchiveError
 from .location import Location, LocationError, Setting

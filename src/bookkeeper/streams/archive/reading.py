@@ -11,8 +11,8 @@ from .errors import ArchiveError
 
 if TYPE_CHECKING:  # these load the whole client, which Spark's planning processes do not need
     from ...runtime.api import Runtime
+    from ..catalog.offloads import Offloaded
     from ..formats.stored import StoredRecords
-    from ..retention.offloaded import Offloaded
 
 T = TypeVar("T")
 

@@ -86,27 +86,27 @@ class LedgerAllocator(Generic[L]):
     def __init__(
         self, tree: RecordTree, records: LogRecords, ledgers: LedgerFactory[L], lock: LogLock | None = None
     ) -> None:
-        """With `lock`, a former owner cannot change the `allocation` record, which would fail its successor."""
+        """With `lock`, the record is written only while that is held, so a former owner cannot fail its successor."""
         self._commit = tree.commit if lock is None else lock.commit
         self._path = records.paths.allocation
         self._version = records.allocation.version
-        self._left = records.allocation.value
+        self._leftover_id = records.allocation.value
         """The ledger of a former owner, which is to be deleted."""
         self._ledgers = ledgers
         self._ready: L | None = None
-        self._lost: L | None = None
+        self._given_up: L | None = None
         """A ledger that a segment or another owner may have taken. Only its writer is still to be closed."""
         self.phase = Phase.EMPTY
 
     @property
     def has_leftover(self) -> bool:
         """Whether a ledger that the stream's previous writer allocated and never used is still to be deleted."""
-        return self._left is not None
+        return self._leftover_id is not None
 
     def protect(self, ledger_ids: Iterable[int]) -> None:
         """Keep the allocator from deleting these segment ledgers, which restored metadata may still list as unused."""
-        if self._left is not None and self._left in ledger_ids:
-            self._left = None
+        if self._leftover_id is not None and self._leftover_id in ledger_ids:
+            self._leftover_id = None
 
     def _step(self, event: Event) -> None:
         self.phase = ALLOCATION.after(self.phase, event)
@@ -128,28 +128,33 @@ class LedgerAllocator(Generic[L]):
         await self._announce(ledger)
         self._ready = ledger
         self._step(Event.MADE)
-        if self._left is not None:
-            left, self._left = self._left, None
-            await self._delete(left)
+        if self._leftover_id is not None:
+            leftover_id = self._leftover_id
+            self._leftover_id = None
+            await self._delete(leftover_id)
         return ledger
 
     async def _announce(self, ledger: L) -> None:
-        """Store a new ledger's id in the stream's `allocation` node. If another writer has taken over, delete the
-        ledger and raise `NotOwnerError`. If the write's outcome is unknown, leave the ledger to the next writer."""
-        write = Write(self._path, encode_number(self._ledgers.id_of(ledger)), self._version)
+        """Store a new ledger's id in the stream's `allocation` record.
+
+        If another writer has taken over, delete the ledger and raise `NotOwnerError`. If the write's outcome is
+        unknown, leave the ledger to the next writer.
+        """
+        ledger_id = self._ledgers.id_of(ledger)
         try:
-            self._version = (await self._commit([write]))[self._path]
+            written = await self._commit([Write(self._path, encode_number(ledger_id), self._version)])
         except (RecordChanged, NoSuchRecord, NotOwnerError, LockError) as error:
             self._step(Event.LOST)
-            self._lost = ledger
-            await self._delete(self._ledgers.id_of(ledger))
+            self._given_up = ledger
+            await self._delete(ledger_id)
             if isinstance(error, NotOwnerError | LockError):
                 raise
             raise NotOwnerError(f"another client has taken over {self._path}: {error}") from error
         except BaseException:
             self._step(Event.LOST)
-            self._lost = ledger
+            self._given_up = ledger
             raise
+        self._version = written[self._path]
 
     async def _delete(self, ledger_id: int) -> None:
         try:
@@ -158,8 +163,10 @@ class LedgerAllocator(Generic[L]):
             log.warning("could not delete the unused ledger %d: %s", ledger_id, error)
 
     def offer(self) -> list[Operation]:
-        """Return the metadata operations that hand the preallocated ledger over to a new segment. The caller must then
-        call `taken` if the transaction commits, or `refused` if it fails."""
+        """Return the operations that hand the allocated ledger over to a new segment.
+
+        The caller must then call `taken` if its transaction commits, or `refused` if it fails.
+        """
         self._step(Event.OFFER)
         return [Write(self._path, b"", self._version)]
 
@@ -171,16 +178,18 @@ class LedgerAllocator(Generic[L]):
 
     def refused(self, error: BaseException) -> None:
         """Record that a segment failed to start. Keep its ledger for a retry only if it is certainly still unused."""
-        unknown = not isinstance(error, BookKeeperError) or getattr(error, "maybe_applied", False)
-        if unknown or isinstance(error, NotOwnerError):
+        is_outcome_unknown = not isinstance(error, BookKeeperError) or getattr(error, "maybe_applied", False)
+        if is_outcome_unknown or isinstance(error, NotOwnerError):
             self._step(Event.LOST)
-            self._lost, self._ready = self._ready, None
+            self._given_up = self._ready
+            self._ready = None
         else:
             self._step(Event.REFUSED)
 
     async def close(self) -> None:
         """Close any ledger that was allocated but not used. The stream's next writer deletes it. Idempotent."""
-        for ledger in (self._ready, self._lost):
+        for ledger in (self._ready, self._given_up):
             if ledger is not None:
                 await self._ledgers.close(ledger)
-        self._ready = self._lost = None
+        self._ready = None
+        self._given_up = None

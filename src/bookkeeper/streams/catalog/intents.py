@@ -1,19 +1,20 @@
 """Tracks ledgers that belong to no segment in *intent* records, so that a crash cannot leak them (spec streams §7.3).
 
     <namespace>/.intents/<ledger id>           a writer may still use this ledger for a segment
-    <namespace>/.intents/<ledger id>.orphan    no writer can use the ledger any more (see `orphans`)
+    <namespace>/.intents/<ledger id>.orphan    maintenance has *claimed* the ledger, so no writer can use it any more
 
 A writer stores the intent before creating the ledger, and deletes the intent in the transaction that starts the
 segment. Removing an empty segment restores the intent atomically. So whenever a writer dies, a segment or an intent
-refers to its ledger, and cleanup need not compare all ledgers with all streams.
+refers to its ledger, and cleanup (`segments.orphans`) need not compare all ledgers with all streams.
 
-Another client may have taken the ledger id, so the intent and the ledger's metadata carry the same random token.
+Another client may have taken the ledger id, so the intent and the ledger's metadata both have the creator's random id.
 """
 
 from __future__ import annotations
 
+import logging
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from ...client.writer import LedgerWriter
 from ...errors import (
@@ -21,23 +22,31 @@ from ...errors import (
     IncorrectParameterError,
     LedgerExistError,
     NoSuchLedgerOnMetadataError,
-    NoSuchRecord,
     NotEnoughBookiesError,
+    RecordChanged,
     RecordExists,
     StreamMetadataError,
 )
+from ...metadata.transactions import TreeTransaction, transact
 from ...metadata.tree import Create, Delete, Operation, RecordTree
 from ...record_format import RecordFormat, Style
 from ..ledgers import MARK, LedgerCheck, StreamLedgers, is_unused
+from . import layout
 from .paths import LogPaths
+from .records import create_if_missing, create_new, delete_if_present
 
-INTENTS = ".intents"
+log = logging.getLogger(__name__)
+
+CLAIMED = ".orphan"
 
 
 @dataclass(frozen=True, slots=True)
 class Intent:
+    """The contents of an intent record."""
+
     stream: str
     mark: str
+    """The random id of the ledger's creator."""
     time: int
     """When it was stored, by the writer's clock. Only reports use it."""
     seen: int | None = None
@@ -50,7 +59,7 @@ class Intent:
 
     @staticmethod
     def decode(data: bytes, path: str) -> Intent:
-        """Parse the record that names a ledger which no segment uses yet. Raises `StreamMetadataError`."""
+        """Parse an intent record. Raises `StreamMetadataError`."""
         return _FORMAT.decode(data, path)
 
 
@@ -63,41 +72,43 @@ class RecordedLedgers:
     def __init__(self, tree: RecordTree, paths: LogPaths, ledgers: StreamLedgers) -> None:
         self._tree = tree
         self._stream = paths.name
-        self._directory = f"{paths.namespace}/{INTENTS}"
+        self._directory = layout.INTENTS.below(paths.namespace)
         self._ledgers = ledgers
 
     def _path(self, ledger_id: int) -> str:
         return f"{self._directory}/{ledger_id}"
 
-    def _record(self, ledger_id: int, mark: str) -> Create:
-        return Create(self._path(ledger_id), Intent(self._stream, mark, self._ledgers.wall_ms()).encode())
+    def _encode_intent(self, creator_id: str) -> bytes:
+        return Intent(self._stream, creator_id, self._ledgers.wall_ms()).encode()
 
     async def create(self) -> LedgerWriter:
-        """Create a ledger and return its writer. Its id is first recorded as unused, so that maintenance can delete it
-        after a crash. Raises `MetadataError` and the errors of `create_ledger`."""
-        while True:  # ends at the first id that no client has chosen for itself
-            ledger_id = await self._ledgers.reserve_id()
-            try:
-                await self._store(self._record(ledger_id, self._ledgers.mark))
-                return await self._ledgers.create_marked(ledger_id)
-            except RecordExists:
-                continue
-            except LedgerExistError:
-                await self._forget(ledger_id)
-            except (NotEnoughBookiesError, IncorrectParameterError):  # after other errors the ledger may exist
-                await self._forget(ledger_id)
-                raise
+        """Store an intent, create its ledger, and return the ledger's writer.
 
-    async def _store(self, record: Create) -> None:
+        Raises `MetadataError` and the errors of `create_ledger`.
+        """
+        ledger = None
+        while ledger is None:  # ends at the first id that no application has chosen for a ledger of its own
+            ledger = await self._create_with_id(await self._ledgers.reserve_id())
+        return ledger
+
+    async def _create_with_id(self, ledger_id: int) -> LedgerWriter | None:
+        """Like `create`, but return None if this id is taken."""
         try:
-            await self._tree.commit([record])
-        except NoSuchRecord:
-            await self._tree.make(self._directory)
-            await self._tree.commit([record])
+            await create_new(self._tree, self._path(ledger_id), self._encode_intent(self._ledgers.mark))
+        except RecordExists:
+            return None
+        try:
+            return await self._ledgers.create_marked(ledger_id)
+        except LedgerExistError:
+            await self._forget(ledger_id)
+            return None
+        except (NotEnoughBookiesError, IncorrectParameterError):  # after other errors the ledger may exist
+            await self._forget(ledger_id)
+            raise
 
     async def _forget(self, ledger_id: int) -> None:
         with suppress(BookKeeperError):  # maintenance removes it
-            await self._tree.delete(self._path(ledger_id))
+            await delete_if_present(self._tree, self._path(ledger_id))
 
     def id_of(self, ledger: LedgerWriter) -> int:
         return ledger.id
@@ -106,23 +117,98 @@ class RecordedLedgers:
         await self._ledgers.close(ledger)
 
     async def delete(self, ledger_id: int, check: LedgerCheck = is_unused) -> None:
-        """Delete an unused ledger if it exists, and then the metadata node that tracks it for cleanup."""
+        """Delete an unused ledger if it exists and passes `check`, and then its intent."""
         if await self._ledgers.delete(ledger_id, check):
             await self._forget(ledger_id)
 
     def link(self, ledger_id: int) -> Operation:
-        """Return the metadata operation that takes a ledger off the list of unused ones when a segment starts using it.
-        The operation fails if maintenance has already claimed the ledger for deletion."""
+        """Return the operation that deletes a ledger's intent, for the transaction that puts the ledger to use.
+
+        The operation fails if maintenance has already claimed the ledger for deletion.
+        """
         return Delete(self._path(ledger_id))
 
     async def unlink(self, ledger_id: int) -> list[Operation]:
-        """Return the metadata operations that list a removed segment's ledger as unused, so that maintenance can delete
-        it. Returns no operations for a ledger without the ownership token (`MARK`) in its custom metadata."""
+        """Return the operations that restore a ledger's intent, for the transaction that removes its empty segment.
+
+        There are none if the ledger is gone, has an intent, or lacks a creator's id, as Java's ledgers do.
+        """
         try:
-            mark = (await self._ledgers.metadata(ledger_id)).custom_metadata.get(MARK)
+            metadata = await self._ledgers.metadata(ledger_id)
         except NoSuchLedgerOnMetadataError:
             return []
-        if mark is None or await self._tree.get(self._path(ledger_id), fresh=True) is not None:
+        creator_id = metadata.custom_metadata.get(MARK)
+        if creator_id is None:
             return []
-        await self._tree.make(self._directory)
-        return [self._record(ledger_id, mark.decode(errors="replace"))]
+        if await self._tree.get(self._path(ledger_id), fresh=True) is not None:
+            return []
+        await create_if_missing(self._tree, self._directory)
+        return [Create(self._path(ledger_id), self._encode_intent(creator_id.decode(errors="replace")))]
+
+
+@dataclass(frozen=True, slots=True)
+class StoredIntent:
+    """An intent as maintenance has read it."""
+
+    ledger_id: int
+    path: str
+    intent: Intent
+
+    @property
+    def claimed(self) -> bool:
+        return self.path.endswith(CLAIMED)
+
+
+async def read_intents(tree: RecordTree, namespace: str) -> list[StoredIntent] | None:
+    """Read a namespace's intents, sorted by ledger id, and skip malformed ones. Return None if it never had any."""
+    directory = layout.INTENTS.below(namespace)
+    listing = await tree.children(directory, fresh=True)
+    if listing is None:
+        return None
+    names = [name for name in listing.names if name.removesuffix(CLAIMED).isdecimal()]
+    nodes = await tree.get_many([f"{directory}/{name}" for name in names])
+    found = []
+    for name, node in zip(names, nodes, strict=True):
+        if node is None:
+            continue
+        path = f"{directory}/{name}"
+        ledger_id = int(name.removesuffix(CLAIMED))
+        try:
+            found.append(StoredIntent(ledger_id, path, Intent.decode(node.data, path)))
+        except StreamMetadataError as error:
+            log.warning("%s; its ledger is kept", error)
+    return sorted(found, key=lambda stored: stored.ledger_id)
+
+
+async def update_intent(tree: RecordTree, stored: StoredIntent, changed: Intent) -> None:
+    """Replace an intent's contents. Raises `RecordChanged` if another client has changed or deleted it."""
+
+    async def update(tx: TreeTransaction) -> None:
+        await _require_unchanged(tx, stored)
+        tx.put(stored.path, changed.encode())
+
+    await transact(tree, update)
+
+
+async def claim_intent(tree: RecordTree, stored: StoredIntent) -> StoredIntent:
+    """Rename an intent, so that no writer can use its ledger any more. Raises like `update_intent`."""
+    claimed = replace(stored, path=stored.path + CLAIMED)
+
+    async def claim(tx: TreeTransaction) -> None:
+        await _require_unchanged(tx, stored)
+        tx.delete(stored.path)
+        tx.put(claimed.path, stored.intent.encode())
+
+    await transact(tree, claim)
+    return claimed
+
+
+async def delete_intent(tree: RecordTree, claimed: StoredIntent) -> None:
+    """Delete a claimed intent whose ledger is gone, or is not the intent's."""
+    await delete_if_present(tree, claimed.path)
+
+
+async def _require_unchanged(tx: TreeTransaction, stored: StoredIntent) -> None:
+    node = await tx.get(stored.path)
+    if node is None or Intent.decode(node.data, stored.path) != stored.intent:
+        raise RecordChanged(f"another client has changed {stored.path}", stored.path)

@@ -33,40 +33,49 @@ class Identity(NamedTuple):
 
 
 def member_prefix(client: str, session: int) -> str:
-    """Return the name of a contender's lock node without the sequence number, which the store appends."""
+    """Return the name of a member without the sequence number, which the store appends."""
     name = quote_plus(client, safe="*-._").replace("~", "%7E")
     return f"{PREFIX}_{name}_s{session:10d}_"
 
 
 def member_data(client: str, process: int) -> bytes:
-    """Return the data of a lock node. It names the process only if others take the client id from the node's name."""
-    return (f"{client} (process {process})" if process and "_" not in client else client).encode()
+    """Return the data of a member: the client id, and the process id if it is known and there is room for it."""
+    is_identified_by_name = "_" not in client  # otherwise other clients take all of the data for the client id
+    if process and is_identified_by_name:
+        return f"{client} (process {process})".encode()
+    return client.encode()
 
 
 def process_in(data: bytes, client: str) -> int | None:
-    match = re.fullmatch(rb" \(process ([0-9]{1,10})\)", data.removeprefix(client.encode()))
+    """Return the process id in the data of a member of this client, or None. The inverse of `member_data`."""
+    after_client = data.removeprefix(client.encode())
+    match = re.fullmatch(rb" \(process ([0-9]{1,10})\)", after_client)
     return int(match[1]) if match else None
 
 
 def has_role(name: str, role: str) -> bool:
-    """Return whether a lock node's name has a client id that ends with `role`."""
+    """Return whether a member's name has a client id that ends with `role`."""
     return unquote_plus(name.rpartition("_s")[0]).endswith(role)
 
 
 def sequence_number(name: str) -> int:
-    """Return the sequence number in a lock node's name, which gives its place in the queue."""
+    """Return the sequence number in a member's name, which gives its place in the queue."""
     number = name.rpartition("_")[2]
     return int(number) if _NUMBER.fullmatch(number) else LAST
 
 
 def in_order(names: Iterable[str]) -> list[str]:
-    """Sort the names of a lock's nodes in queue order, the owner first."""
+    """Sort the names of a lock's members in queue order, the owner first."""
     return sorted(names, key=lambda name: (sequence_number(name), name))
 
 
 def identity(name: str) -> Identity | None:
-    """Parse client id and session from a lock node's name; None for an older form, or a client id that contains `_`."""
+    """Parse client id and session from a member's name; None for an older form, or a client id that contains `_`."""
     parts = name.split("_")
-    if len(parts) != 4 or not (match := _SESSION.fullmatch(parts[2])):
+    if len(parts) != 4:
         return None
-    return Identity(unquote_plus(parts[1]), int(match[1]))
+    _prefix, client, session_part, _number = parts
+    session = _SESSION.fullmatch(session_part)
+    if session is None:
+        return None
+    return Identity(unquote_plus(client), int(session[1]))

@@ -22,11 +22,13 @@ from enum import Enum
 from functools import partial
 
 from ...errors import LockError, MetadataError, NoSuchRecord, NotOwnerError, StreamError
+from ...metadata.transactions import Conflict, TreeTransaction, transact
 from ...metadata.tree import Check, EphemeralNode, Operation, RecordTree, Written
 from ...runtime import Runtime, TaskScope
 from ...runtime.shielding import shielded
 from ...runtime.waiting.backoff import Backoff, Pauses
 from .lock_members import Identity, identity, in_order, member_data, member_prefix, process_in
+from .records import child_names
 
 log = logging.getLogger(__name__)
 
@@ -62,7 +64,7 @@ class LogLock:
         self._tasks = TaskScope(runtime, "stream-lock")
         self._member: EphemeralNode | None = None
         self._former: set[Identity] = set()
-        """This lock's identities in expired sessions."""
+        """The identities that this lock's members had in sessions that have expired."""
         self._taken: NotOwnerError | None = None
         """The error that names the new owner, once the lock is lost."""
         self.state = LockState.NEW
@@ -96,7 +98,9 @@ class LogLock:
 
     async def condition(self) -> list[Operation]:
         """Like `guard`, but read nothing while the lock is certain. Only the transaction then verifies it."""
-        return [Check(self.member.path)] if self.is_certain else await self.guard()
+        if self.is_certain:
+            return [Check(self.member.path)]
+        return await self.guard()
 
     async def commit(self, operations: Sequence[Operation]) -> Written:
         """Commit a transaction only while the lock is held. Waits and raises like `guard` if it is not."""
@@ -104,9 +108,12 @@ class LogLock:
         try:
             return await self._tree.commit([*operations, *checks])
         except NoSuchRecord as error:
-            if error.path != checks[0].path:
+            is_member_gone = error.path == checks[0].path
+            if not is_member_gone:
                 raise
-        return await self._tree.commit([*operations, *await self.guard()])  # the session has ended unnoticed
+        # The session has ended unnoticed, so wait until the lock is reacquired.
+        checks = await self.guard()
+        return await self._tree.commit([*operations, *checks])
 
     async def guard(self) -> list[Operation]:
         """Verify that the lock is held, and return checks that make a metadata transaction fail if it is lost.
@@ -115,7 +122,8 @@ class LogLock:
         """
         for attempt in range(GUARD_ATTEMPTS):
             member = self.member
-            if not member.lost.is_set() and await self._tree.get(member.path, fresh=True) is not None:
+            has_session = not member.lost.is_set()
+            if has_session and await self._tree.get(member.path, fresh=True) is not None:
                 return [Check(member.path)]
             await asyncio.sleep(BACKOFF.pause(attempt))
         self.check()
@@ -132,6 +140,19 @@ class LogLock:
         self.state = LockState.HELD
         self._tasks.spawn(self._keep(self._member), name="keep")
 
+    async def create_and_acquire(self, timeout: float | None = 30.0) -> None:
+        """Like `acquire`, but first create the lock's directory and its ancestors if they are missing."""
+
+        async def create_and_enter(tx: TreeTransaction) -> None:
+            tx.make(self._directory)
+            await tx.flush()
+            try:
+                await self.acquire(timeout)
+            except NoSuchRecord as error:
+                raise Conflict(f"{self._directory} was deleted") from error
+
+        await transact(self._tree, create_and_enter)
+
     async def release(self) -> None:
         """Release the lock unless it was lost. Idempotent."""
         if self.state is LockState.HELD:
@@ -142,7 +163,8 @@ class LogLock:
 
     async def _release(self) -> None:
         await self._tasks.close()
-        member, self._member = self._member, None
+        member = self._member
+        self._member = None
         if member is not None:
             await self._leave(member)
 
@@ -154,7 +176,9 @@ class LogLock:
     async def process_of(self, owner: str) -> int | None:
         """Return the process id of the client `owner`, or None if it has lost the lock or stored no process id."""
         members = await self._members()
-        node = await self._tree.get(f"{self._directory}/{members[0]}") if members else None
+        if not members:
+            return None
+        node = await self._tree.get(self._path_of(members[0]))
         return None if node is None else process_in(node.data, owner)
 
     async def contended(self) -> None:
@@ -164,20 +188,29 @@ class LogLock:
                 if listing is None or any(not self._is_own(name) for name in listing.names):
                     return
 
-    def _is_own(self, name: str) -> bool:
-        current = self._member is not None and self._member.path.rpartition("/")[2] == name
-        return current or identity(name) in self._former
+    def _path_of(self, member_name: str) -> str:
+        return f"{self._directory}/{member_name}"
+
+    def _is_own(self, member_name: str) -> bool:
+        """Return whether this lock has created a member, in its current session or an earlier one."""
+        is_current = self._member is not None and self._member.path == self._path_of(member_name)
+        return is_current or identity(member_name) in self._former
 
     # --- acquiring ---
 
     async def _take(self, timeout: float | None) -> EphemeralNode:
-        if timeout == 0 and (owner := await self._owner()) is not None and owner not in self._former:
-            raise self._taken_by(owner)
+        """Join the queue, and return this client's member once it owns the lock. Leave the queue after an error."""
+        may_wait = timeout != 0
+        if not may_wait:  # joining the queue in vain would tell the owner that the lock is contended
+            owner = await self._owner()
+            if owner is not None and owner not in self._former:
+                raise self._taken_by(owner)
+
         member = await self._enter()
-        deadline = asyncio.timeout(timeout or None)
+        deadline = asyncio.timeout(timeout if may_wait else None)
         try:
             async with deadline:
-                await self._until_first(member, wait=timeout != 0)
+                await self._until_first(member, wait=may_wait)
             return member
         except BaseException as error:
             await self._leave(member)
@@ -186,8 +219,10 @@ class LogLock:
             raise
 
     async def _enter(self) -> EphemeralNode:
-        """Create this client's ephemeral lock node. If the call is cancelled, delete the node in the background,
-        because the metadata store's own clean-up takes seconds."""
+        """Create this client's member of the lock.
+
+        If the call is cancelled, delete the member in the background, because the store's own clean-up takes seconds.
+        """
         data = member_data(self._client, self._runtime.process_id())
         request = self._tree.create_ephemeral(self._directory, partial(member_prefix, self._client), data)
         entering = self._runtime.spawn(request, name="stream-lock:enter")
@@ -209,28 +244,32 @@ class LogLock:
             log.warning("could not leave lock %s; it is released when the session ends: %s", self._directory, error)
 
     async def _until_first(self, member: EphemeralNode, *, wait: bool) -> None:
-        own = member.path.rpartition("/")[2]
-        while True:
-            members = await self._members()
-            if own not in members:
+        """Return once no other client is ahead of `member` in the queue. Without `wait`, raise `NotOwnerError` then."""
+        own_name = member.path.rpartition("/")[2]
+        while True:  # each round follows the departure of a member that was ahead
+            queue = await self._members()
+            if own_name not in queue:
                 raise LockError(f"cannot acquire lock {self._directory}: the metadata session has ended")
-            ahead = members[: members.index(own)]
+            ahead = queue[: queue.index(own_name)]
             if not ahead:
                 return
+
             owner = await self._identity(ahead[0])
-            if owner in self._former:
+            is_own_leftover = owner in self._former  # the store has not yet expired this lock's previous session
+            if is_own_leftover:
                 if len(ahead) == 1:
-                    return  # left behind by this lock
-                owner = await self._identity(ahead[1])  # it is next
-            if not wait:
-                if owner is not None:
-                    raise self._taken_by(owner)
-                continue  # it has left just now
-            self.on_queued()
-            await self._until_gone(f"{self._directory}/{ahead[-1]}", member)
+                    return
+                owner = await self._identity(ahead[1])
+
+            has_owner_left = owner is None
+            if wait:
+                self.on_queued()
+                await self._until_gone(self._path_of(ahead[-1]), member)
+            elif not has_owner_left:
+                raise self._taken_by(owner)
 
     async def _until_gone(self, path: str, member: EphemeralNode) -> None:
-        """Wait until the node at `path` is deleted. Raises `LockError` if this client's lock node expires first."""
+        """Wait until the member at `path` is deleted. Raises `LockError` if this client's own expires first."""
         async with asyncio.TaskGroup() as group:
             waiting = [group.create_task(self._gone(path)), group.create_task(member.lost.wait())]
             await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
@@ -246,25 +285,30 @@ class LogLock:
                     return
 
     async def _members(self) -> list[str]:
-        listing = await self._tree.children(self._directory, fresh=True)
-        return [] if listing is None else in_order(listing.names)
+        """Return the names of the lock's members in queue order, the owner first."""
+        return in_order(await child_names(self._tree, self._directory, fresh=True))
 
     async def _owner(self) -> Identity | None:
+        """Return the identity of the first member that still exists, or None."""
         for name in await self._members():
-            if (found := await self._identity(name)) is not None:
+            found = await self._identity(name)
+            if found is not None:
                 return found
         return None
 
-    async def _identity(self, name: str) -> Identity | None:
-        """Return the client id and session of a contender's lock node, or None if it no longer exists."""
-        if (said := identity(name)) is not None:
-            return said
-        node = await self._tree.get(f"{self._directory}/{name}")
+    async def _identity(self, member_name: str) -> Identity | None:
+        """Return a member's client id and session. Return None if its name lacks them and it no longer exists."""
+        from_name = identity(member_name)
+        if from_name is not None:
+            return from_name
+        node = await self._tree.get(self._path_of(member_name))
         return None if node is None else Identity(node.data.decode(errors="replace"), node.session)
 
     def _taken_by(self, owner: Identity | None) -> NotOwnerError:
-        name = owner.client if owner is not None else "another client, which has just left"
-        return NotOwnerError(f"{self._directory} is held by {name}", "" if owner is None else owner.client)
+        """Return the error which says that another client holds the lock."""
+        if owner is None:
+            return NotOwnerError(f"{self._directory} is held by another client, which has just left", "")
+        return NotOwnerError(f"{self._directory} is held by {owner.client}", owner.client)
 
     # --- reacquiring ---
 
@@ -279,12 +323,7 @@ class LogLock:
                 member = await self._take(0)
                 await self._validate(member, pauses)
             except (NotOwnerError, NoSuchRecord) as error:
-                log.warning("the lock is lost: %s", error)
-                self._member = None
-                self._taken = error if isinstance(error, NotOwnerError) else NotOwnerError(str(error))
-                self.state = LockState.LOST
-                self.lost.set()
-                self.on_change()
+                self._give_up(error)
                 return
             except (LockError, MetadataError) as error:
                 log.warning("could not reacquire lock %s: %s; retrying", self._directory, error)
@@ -294,9 +333,20 @@ class LogLock:
                 pauses.reset()
                 self.on_change()
 
+    def _give_up(self, error: NotOwnerError | NoSuchRecord) -> None:
+        """Record that another client has taken the lock, or deleted its directory."""
+        log.warning("the lock is lost: %s", error)
+        self._member = None
+        self._taken = error if isinstance(error, NotOwnerError) else NotOwnerError(str(error))
+        self.state = LockState.LOST
+        self.lost.set()
+        self.on_change()
+
     async def _validate(self, member: EphemeralNode, pauses: Pauses) -> None:
         """Check with the `validate` callback that a lock reacquired after a lost session is still safe to use.
-        Transient errors are retried while the lock is held, and any other error releases it."""
+
+        Transient errors are retried while the lock is held, and any other error releases it.
+        """
         try:
             while self.validate is not None and not member.lost.is_set():
                 try:

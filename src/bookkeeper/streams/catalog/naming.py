@@ -32,8 +32,8 @@ def stream_name(text: str) -> str:
         if part in ("", ".", ".."):
             raise wrong(f"{part!r} is not a valid name component")
     for character in name:
-        code = ord(character)
-        if character in _BANNED or any(first <= code <= last for first, last in _BANNED_RANGES):
+        is_in_banned_range = any(first <= ord(character) <= last for first, last in _BANNED_RANGES)
+        if character in _BANNED or is_in_banned_range:
             raise wrong(f"it has the character {character!r}")
     return name
 

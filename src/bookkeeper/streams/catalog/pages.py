@@ -40,26 +40,27 @@ def is_merged(name: str) -> bool:
 
 @lru_cache(maxsize=4096)
 def page_numbers(name: str) -> range:
-    """Parse the range of segment numbers from the name of a page, a metadata node that holds several segments. Raises
-    `StreamMetadataError`."""
+    """Parse the range of segment numbers from a page's name. Raises `StreamMetadataError`."""
     match = _NAME.search(name)
-    if match is None or match[1] > match[2]:
+    numbers = range(0) if match is None else range(int(match[1]), int(match[2]) + 1)
+    if not numbers:
         raise StreamMetadataError(f"{name} is not a valid name for a segment page")
-    return range(int(match[1]), int(match[2]) + 1)
+    return numbers
 
 
 def count_segments(names: Sequence[str]) -> int:
-    """Count the segments that these metadata node names stand for. A merged segment counts once."""
+    """Count the segments that these record names stand for. A merged segment counts once."""
     return len(names) + sum(len(page_numbers(name)) - 1 for name in _pages(names) if not is_merged(name))
 
 
 def count_numbers(names: Sequence[str]) -> int:
-    """Count the segment numbers that these metadata node names stand for."""
+    """Count the segment numbers that these record names stand for."""
     return len(names) + sum(len(page_numbers(name)) - 1 for name in _pages(names))
 
 
 def _pages(names: Sequence[str]) -> Iterable[str]:
-    return filter(is_page, names) if SUFFIX in "".join(names) else ()  # most lists have none
+    may_have_pages = SUFFIX in "".join(names)  # most lists have none, which one search of all names shows fastest
+    return filter(is_page, names) if may_have_pages else ()
 
 
 def encode_page(records: Sequence[bytes], *, merged: bool = False) -> bytes:
@@ -67,11 +68,12 @@ def encode_page(records: Sequence[bytes], *, merged: bool = False) -> bytes:
 
 
 def segment_records(name: str, data: bytes) -> list[bytes]:
-    """Return the encoded metadata of each segment that one metadata node holds. Raises `StreamMetadataError`."""
+    """Return the encoded metadata of each segment that one record holds. Raises `StreamMetadataError`."""
     if not is_page(name):
         return [data]
     header, *records = data.split(b"\n")
-    if header != (MERGED_HEADER if is_merged(name) else HEADER):
+    expected_header = MERGED_HEADER if is_merged(name) else HEADER
+    if header != expected_header:
         raise StreamMetadataError(f"segment page {name} has the unknown header {header[:60]!r}; upgrade this client")
     if len(records) != count_segments([name]):
         raise StreamMetadataError(f"segment page {name} is damaged: it has {len(records)} records")

@@ -1,23 +1,25 @@
-"""Keeps the segment list short by merging old segments' metadata records into larger *pages* (spec streams §4.5).
+"""Keeps the segment list short by moving the records of old segments into *pages* (`pages`, spec streams §4.5).
 
 One transaction deletes the records and creates their page, so each segment is listed exactly once at any time. Segment
 numbers, ledgers and record positions do not change.
 
-Truncation takes no lock, so it may change a segment's metadata during a merge. Every merge therefore applies the
-stream's stored truncation position itself, and commits only if that position is unchanged.
+Truncation takes no lock, so it may change a segment's record meanwhile. Every move therefore applies the stream's
+truncation mark itself, and commits only if the mark is unchanged.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import partial
 from itertools import groupby
 
-from ...errors import RecordRefused
-from ...metadata.tree import Create, Delete, Operation, RecordTree
+from ...errors import RecordRefused, StreamConflictError
+from ...metadata.transactions import TreeTransaction, transact
+from ...metadata.tree import Check, Create, Delete, Operation, RecordTree
 from ..formats.segment import SegmentMetadata, decode_segment, encode_segment
 from ..formats.truncation import marked
 from .pages import encode_page, is_merged, page_name
-from .paths import COMPLETED, LogPaths
+from .paths import COMPLETED, LogPaths, completed_name
 from .truncation_mark import Mark, load_mark
 
 PAGE_SEGMENTS = 500
@@ -31,50 +33,78 @@ BACKLOG_PER_CALL = 2_000
 
 
 def create_page(paths: LogPaths, segments: Sequence[SegmentMetadata]) -> Create:
-    first, last = segments[0].number, segments[-1].last_number
-    if segments[0].merged is not None:
-        [segment] = segments
-        name, data = page_name(first, last, merged=True), encode_page([encode_segment(segment)], merged=True)
-        return Create(paths.segment(name), data)
-    assert [segment.number for segment in segments if segment.completed] == list(range(first, last + 1))
-    return Create(paths.segment(page_name(first, last)), encode_page([*map(encode_segment, segments)]))
+    """Return the operation that stores consecutive completed segments, or one merged segment, as one page."""
+    first = segments[0].number
+    last = segments[-1].last_number
+    is_merged_segment = segments[0].merged is not None
+    if is_merged_segment:
+        assert len(segments) == 1
+    else:
+        assert [segment.number for segment in segments if segment.completed] == list(range(first, last + 1))
+    name = page_name(first, last, merged=is_merged_segment)
+    data = encode_page([encode_segment(segment) for segment in segments], merged=is_merged_segment)
+    return Create(paths.segment(name), data)
 
 
 def create_pages(paths: LogPaths, segments: Sequence[SegmentMetadata]) -> Iterator[Create]:
     """Yield the operations that store consecutive segments in pages. Each merged segment gets its own."""
-    for merged, group in groupby(segments, lambda each: each.merged is not None):
-        some, size = list(group), 1 if merged else PAGE_SEGMENTS
-        for at in range(0, len(some), size):
-            yield create_page(paths, some[at : at + size])
+    for are_merged, group in groupby(segments, lambda segment: segment.merged is not None):
+        run = list(group)
+        page_size = 1 if are_merged else PAGE_SEGMENTS
+        for start in range(0, len(run), page_size):
+            yield create_page(paths, run[start : start + page_size])
 
 
 async def page_oldest(tree: RecordTree, paths: LogPaths, names: Sequence[str], added: int) -> None:
-    """Combine the metadata of a stream's oldest segments into pages, which are nodes that hold many segments each.
-    Stops on a conflict with a concurrent truncation, and the next call continues the work."""
-    names = names[max((at for at, name in enumerate(names) if is_merged(name)), default=0) :]  # no page spans those
-    single = [name for name in names if name.removeprefix(COMPLETED).isdecimal()][:-UNPAGED]
-    del single[added + BACKLOG_PER_CALL :]
-    while len(single) >= PAGE_SEGMENTS:
-        mark = await load_mark(tree, paths)
-        records = [paths.segment(name) for name in single[:PAGE_SEGMENTS]]
-        segments = [decode_segment(node.data) for node in await tree.get_many(records) if node is not None]
-        first = int(single[0].removeprefix(COMPLETED))
-        if [each.number for each in segments if each.completed] != list(range(first, first + PAGE_SEGMENTS)):
-            return
+    """Move a stream's oldest segments into pages, given the names of its records and how many are being added.
+
+    Stops if other clients keep changing these segments. The next call continues the work.
+    """
+    numbers = _pageable_numbers(names)[: added + BACKLOG_PER_CALL]
+    full_pages = len(numbers) // PAGE_SEGMENTS
+    for page in range(full_pages):
+        first = numbers[page * PAGE_SEGMENTS]
         try:
-            await _move(tree, paths, mark, records, marked(segments, mark.before))
-        except RecordRefused:
+            was_moved = await transact(tree, partial(_move_into_page, tree, paths, first))
+        except (RecordRefused, StreamConflictError):
             return
-        del single[:PAGE_SEGMENTS]
+        if not was_moved:
+            return
 
 
-async def _move(
-    tree: RecordTree, paths: LogPaths, mark: Mark, records: Sequence[str], segments: Sequence[SegmentMetadata]
-) -> None:
-    move: list[Operation] = [mark.unchanged, *map(Delete, records), create_page(paths, segments)]
-    half = len(records) // 2
-    if half and not tree.limits.fits(move):
-        await _move(tree, paths, mark, records[:half], segments[:half])
-        await _move(tree, paths, mark, records[half:], segments[half:])
-    else:
-        await tree.commit(move)
+def _pageable_numbers(names: Sequence[str]) -> list[int]:
+    """Return the numbers of the completed segments that have their own record and may be paged, oldest first."""
+    numbers: list[int] = []
+    for name in names:
+        suffix = name.removeprefix(COMPLETED)
+        if is_merged(name):
+            numbers.clear()  # a page cannot span a merged segment
+        elif suffix.isdecimal():
+            numbers.append(int(suffix))
+    return numbers[:-UNPAGED]
+
+
+async def _move_into_page(tree: RecordTree, paths: LogPaths, first: int, tx: TreeTransaction) -> bool:
+    """Move `PAGE_SEGMENTS` segments from number `first` on. Return False if some no longer have their own record."""
+    mark = await load_mark(tree, paths)
+    numbers = range(first, first + PAGE_SEGMENTS)
+    nodes = await tree.get_many([paths.segment(completed_name(number)) for number in numbers])
+    segments = [decode_segment(node.data) for node in nodes if node is not None]
+    found_numbers = [segment.number for segment in segments if segment.completed]
+    if found_numbers != list(numbers):
+        return False
+    await _commit_page(tx, paths, mark, marked(segments, mark.before))
+    return True
+
+
+async def _commit_page(tx: TreeTransaction, paths: LogPaths, mark: Mark, segments: Sequence[SegmentMetadata]) -> None:
+    """Replace the segments' records with one page, or with smaller pages if the store's transactions are too small."""
+    deletions = [Delete(paths.segment(completed_name(segment.number))) for segment in segments]
+    operations: list[Operation] = [Check(mark.path, mark.version), *deletions, create_page(paths, segments)]
+    if len(segments) == 1 or tx.limits.fits(operations):
+        tx.include(*operations)
+        await tx.flush()
+        return
+    half = len(segments) // 2
+    await _commit_page(tx, paths, mark, segments[:half])
+    await _commit_page(tx, paths, mark, segments[half:])

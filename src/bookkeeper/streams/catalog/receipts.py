@@ -1,13 +1,15 @@
-"""Writes *receipts*: small ledgers that label a publish, offload or decision, for restores (spec streams §5.7).
+"""Writes and expires *receipts*: small ledgers from which a restore repeats a change of metadata (spec streams §5.7).
 
-    <namespace>/.receipts/<period>/<ledger id>    the creator's random id, stored before the ledger is created;
-                                                  for a sink, further lines with its marker's path and run
+    <namespace>/.receipts/<period>/<ledger id>    the creator's random id, stored before the ledger is created
 
-The label is stored before the metadata transaction, and a second entry after it. So an acknowledged change has both,
-and a change that may have happened has at least the first. Receipts expire after a day, like replaced ledgers,
-unless the newest rotating backup is older. Those of a sink's latest publish stay, so that a restore finds its marker.
-Period 0 lists the ledgers of deleted streams. They go with the next expiry, or after a restore once garbage collection
-resumes.
+A receipt's first entry is a *label*, which describes a publish, an offload or another change. It is stored before the
+metadata transaction, and a second entry after it. So an acknowledged change has both entries, and a change that may
+have happened has at least the first.
+
+A *period* is a span of ten minutes, whose receipts expire together: after a day, unless the newest rotating backup is
+older. A receipt can be *pinned* by two further lines in its record, a path and a text. It then stays as long as the
+record at that path contains the text. That keeps the receipt of a sink's latest publish. Period 0 has no receipts, but
+the ledgers of deleted streams (`released_ledgers`).
 """
 
 from __future__ import annotations
@@ -27,28 +29,34 @@ from ...errors import (
     BookKeeperError,
     ClientClosedError,
     LedgerExistError,
-    NoSuchRecord,
     RecordExists,
-    RecordRefused,
     ServiceUnavailable,
 )
 from ...metadata.cluster_state.backup_status import read_backup_summary
-from ...metadata.tree import Create, Delete, RecordTree
+from ...metadata.transactions import TreeTransaction, transact
+from ...metadata.tree import RecordTree
 from ...runtime.concurrency import gather_bounded
 from ...runtime.tasks import overlapped
 from ..formats.label import COMMITTED, Label, LedgerLabel
 from ..ledgers import StreamLedgers, marked_with
+from . import layout
+from .records import child_names, create_if_missing, create_new, delete_if_empty, delete_if_present
+from .released_ledgers import RELEASED_PERIOD
 
 log = logging.getLogger(__name__)
 
-RECEIPTS = ".receipts"
 RECEIPT_KEY = "bookkeeper.stream.receipt"
 """The key in a ledger's custom metadata that tells a receipt from a segment."""
 
 PERIOD_MS = 600_000
 KEPT_PERIODS = 144
+"""One day."""
 MAX_KEPT_PERIODS = 7 * KEPT_PERIODS
 """The limit while backups fail, which must not fill the store."""
+BACKUP_MARGIN_PERIODS = 3
+"""Kept before the newest backup, because taking it needs time and clocks differ."""
+CLOCK_MARGIN_PERIODS = 6
+
 DELETED_AT_ONCE = 32
 EXPIRY_SECONDS = 2.0
 """How long the first receipt of a period may spend on deleting expired ones."""
@@ -56,7 +64,7 @@ EXPIRY_SECONDS = 2.0
 
 def certain_ms() -> int:
     """Return the age of a backup up to which no later receipt has expired, with an hour's allowance for clocks."""
-    return (KEPT_PERIODS - 6) * PERIOD_MS
+    return (KEPT_PERIODS - CLOCK_MARGIN_PERIODS) * PERIOD_MS
 
 
 class Receipt:
@@ -68,10 +76,13 @@ class Receipt:
         self._ledger = ledger
 
     async def add(self, label: Label) -> None:
-        own = LedgerLabel.of(self._ledger.metadata)
-        await self._ledger.append(replace(label, ledgers=[own, *label.ledgers]).as_entry())
+        """Append a label, with the receipt's own ledger metadata in front of the ledgers that it describes."""
+        own_ledger = LedgerLabel.of(self._ledger.metadata)
+        complete_label = replace(label, ledgers=[own_ledger, *label.ledgers])
+        await self._ledger.append(complete_label.as_entry())
 
     async def confirm(self) -> None:
+        """Append the entry which says that the change was committed."""
         await self._ledger.append(COMMITTED)
 
     async def close(self) -> None:
@@ -84,8 +95,16 @@ class Receipts:
     def __init__(self, client: BookKeeper, tree: RecordTree, namespace: str, ledgers: StreamLedgers) -> None:
         self._client = client
         self._tree = tree
-        self._directory = f"{namespace}/{RECEIPTS}"
+        self._directory = layout.RECEIPTS.below(namespace)
         self._ledgers = ledgers.prioritised(True)  # an offload must be able to free full disks
+
+    def _period_path(self, period: int) -> str:
+        return f"{self._directory}/{period}"
+
+    def _record_path(self, period: int, ledger_id: int) -> str:
+        return f"{self._period_path(period)}/{ledger_id}"
+
+    # --- writing ---
 
     @asynccontextmanager
     async def around(self, label: Label, pin: Sequence[str] = ()) -> AsyncIterator[None]:
@@ -94,8 +113,9 @@ class Receipts:
         - `pin`: a record's path and a text. The receipt does not expire while the record contains that text.
         """
         try:
-            receipt = await self.begin(label, pin)
+            receipt = await self.open(label.ledgers, pin)
             try:
+                await receipt.add(label)
                 yield
                 await receipt.confirm()
             finally:
@@ -110,106 +130,148 @@ class Receipts:
         async with self.around(label, pin):
             pass
 
-    async def begin(self, label: Label, pin: Sequence[str] = ()) -> Receipt:
-        """Store the first entry of a receipt, which the caller must close. Raises `BKError` and `MetadataError`."""
-        receipt = await self.open(label.ledgers, pin)
-        try:
-            await receipt.add(label)
-        except BaseException:
-            await receipt.close()
-            raise
-        return receipt
-
-    async def discard(self, name: str) -> None:
-        """Delete a receipt without a pin before it expires."""
-        period, _, ledger_id = f"{self._directory}/{name}".rpartition("/")
-        await self._delete(period, period, int(ledger_id))
-
-    def expired_path(self, ledger_id: int) -> str:
-        """Return the path of the record that has a ledger deleted by the next expiry. Its data is the creator's id."""
-        return f"{self._directory}/0/{ledger_id}"
-
-    async def enlist(self, ledger_id: int, mark: bytes, *, expired: bool) -> None:
-        """Have a ledger with this creator's id deleted like a new receipt, or like an expired one."""
-        await self._tree.make(period := f"{self._directory}/{0 if expired else await self._period()}")
-        with suppress(RecordExists):
-            await self._tree.create(f"{period}/{ledger_id}", mark)
-
-    async def _period(self) -> int:
-        now = await self._ledgers.clock.bounds()
-        return min(max(self._ledgers.wall_ms(), now.earliest), now.latest) // PERIOD_MS
-
-    async def _quorums(self, published: Sequence[LedgerLabel]) -> tuple[int, int]:
-        """Return the write and ack quorum of the safest published ledger, or else the policy's, within the cluster."""
-        if published:
-            safest = max(published, key=lambda each: (each.ack_quorum, each.write_quorum))
-            return safest.write_quorum, safest.ack_quorum
-        context, wanted = self._client.context, self._ledgers.replication
-        if (bookies := len(context.placement.writable)) < wanted.write_quorum:
-            bookies = len({*(await context.driver.discovery.list_all()).value, *context.placement.writable}) or 1
-        return min(wanted.write_quorum, bookies), min(wanted.ack_quorum, bookies)
-
     async def open(
         self, published: Sequence[LedgerLabel] = (), pin: Sequence[str] = (), reserved: int | None = None
     ) -> Receipt:
         """Create an empty receipt, which the caller must close. Raises `BKError` and `MetadataError`.
 
+        - `published`: the ledgers that the receipt describes. It gets as many replicas as the safest of them.
+        - `pin`: as for `around`.
         - `reserved`: an unused ledger id, which saves the request for one.
         """
-        period, text = await self._period(), "\n".join([self._ledgers.mark, *pin])
-        while True:  # ends at the first id that no client has chosen for itself
-            ledger_id, reserved = await self._ledgers.reserve_id() if reserved is None else reserved, None
-            with suppress(RecordExists, LedgerExistError):
-                registering = self._register(f"{self._directory}/{period}", ledger_id, text)
-                ledgers = self._ledgers.for_receipts(
-                    RECEIPT_KEY, *await overlapped(registering, self._quorums(published))
-                )
-                return Receipt(self._ledgers, await ledgers.create_marked(ledger_id), f"{period}/{ledger_id}")
+        period = await self._current_period()
+        data = "\n".join([self._ledgers.mark, *pin]).encode()
+        receipt = None
+        if reserved is not None:
+            receipt = await self._open_with_id(period, reserved, data, published)
+        while receipt is None:  # ends at the first id that no application has chosen for a ledger of its own
+            receipt = await self._open_with_id(period, await self._ledgers.reserve_id(), data, published)
+        return receipt
 
-    async def _register(self, period: str, ledger_id: int, text: str) -> None:
-        create = partial(self._tree.create, f"{period}/{ledger_id}", text.encode())
+    async def _open_with_id(
+        self, period: int, ledger_id: int, data: bytes, published: Sequence[LedgerLabel]
+    ) -> Receipt | None:
+        """Create a receipt's record with this data, and then its ledger. Return None if the ledger's id is taken."""
         try:
-            await create()
-        except NoSuchRecord:
-            await self._tree.make(period)
+            registering = self._register(period, ledger_id, data)
+            write_quorum, ack_quorum = await overlapped(registering, self._quorums(published))
+            ledger = await self._ledgers.for_receipts(RECEIPT_KEY, write_quorum, ack_quorum).create_marked(ledger_id)
+        except (RecordExists, LedgerExistError):
+            return None
+        return Receipt(self._ledgers, ledger, f"{period}/{ledger_id}")
+
+    async def _register(self, period: int, ledger_id: int, data: bytes) -> None:
+        """Create a receipt's record. The first of a period also expires old receipts, in case no maintenance runs."""
+        is_first_of_period = await create_new(self._tree, self._record_path(period, ledger_id), data)
+        if is_first_of_period:
             with suppress(TimeoutError):
                 async with asyncio.timeout(EXPIRY_SECONDS):
-                    await self.expire(2)  # so that they do not accumulate where no maintenance runs
-            await create()
+                    await self.expire(max_periods=2)
+
+    async def _current_period(self) -> int:
+        """Return the period by this machine's clock, corrected into the range that the cluster's clocks confirm."""
+        bounds = await self._ledgers.clock.bounds()
+        now_ms = max(self._ledgers.wall_ms(), bounds.earliest)
+        now_ms = min(now_ms, bounds.latest)
+        return now_ms // PERIOD_MS
+
+    async def _quorums(self, published: Sequence[LedgerLabel]) -> tuple[int, int]:
+        """Return a new receipt's write quorum and ack quorum.
+
+        They are those of the safest published ledger. Without one they are the policy's, up to the cluster's size.
+        """
+        if published:
+            safest = max(published, key=lambda ledger: (ledger.ack_quorum, ledger.write_quorum))
+            return safest.write_quorum, safest.ack_quorum
+        context = self._client.context
+        wanted = self._ledgers.replication
+        bookies = set(context.placement.writable)
+        if len(bookies) < wanted.write_quorum:  # bookies that are down or read-only must not lower the quorums
+            known_bookies = await context.driver.discovery.list_all()
+            bookies.update(known_bookies.value)
+        cluster_size = max(len(bookies), 1)
+        return min(wanted.write_quorum, cluster_size), min(wanted.ack_quorum, cluster_size)
+
+    async def enlist(self, ledger_id: int, creator_id: bytes, *, expired: bool) -> None:
+        """Have an existing ledger deleted when today's receipts are, or with `expired` by the next expiry."""
+        period = RELEASED_PERIOD if expired else await self._current_period()
+        await create_if_missing(self._tree, self._record_path(period, ledger_id), creator_id)
+
+    # --- deleting ---
+
+    async def discard(self, name: str) -> None:
+        """Delete a receipt without a pin before it expires."""
+        period, _, ledger_id = name.partition("/")
+        await self._delete_unless_pinned(int(period), int(ledger_id), current_period=int(period))
 
     async def expire(self, max_periods: int | None = None) -> None:
-        """Delete the receipts that a restore no longer needs. Only logs a failure."""
+        """Delete the receipts that a restore no longer needs, and the released ledgers. Only logs a failure."""
         try:
-            if not (periods := await self._numbers(self._directory)):
+            periods = await self._numbers(self._directory)
+            if not periods:
                 return
-            now_ms, driver = (await self._ledgers.clock.bounds()).earliest, self._client.context.driver
-            oldest = now_ms // PERIOD_MS - KEPT_PERIODS
-            if periods[0] >= oldest or await driver.gc_suspended():
-                return
-            if (age := (await read_backup_summary(driver.unwrapped, now_ms)).age_seconds) is not None:
-                oldest = min(oldest, now_ms // PERIOD_MS - min(int(age * 1000) // PERIOD_MS + 3, MAX_KEPT_PERIODS))
-            delete = partial(self._delete, f"{self._directory}/{now_ms // PERIOD_MS}")
-            for path in [f"{self._directory}/{each}" for each in periods if each < oldest][:max_periods]:
-                await gather_bounded(partial(delete, path), await self._numbers(path), DELETED_AT_ONCE)
-                with suppress(RecordRefused):
-                    await self._tree.delete(path)
+            now_ms = (await self._ledgers.clock.bounds()).earliest
+            expired_periods = await self._expired_among(periods, now_ms)
+            for period in expired_periods[:max_periods]:
+                await self._expire_period(period, current_period=now_ms // PERIOD_MS)
         except BookKeeperError as error:
             log.warning("could not delete the expired receipts in %s, will retry: %s", self._directory, error)
 
-    async def _numbers(self, path: str) -> list[int]:
-        listing = await self._tree.children(path)
-        return sorted(int(name) for name in (listing.names if listing else ()) if name.isdecimal())
+    async def delete_released(self) -> None:
+        """Delete the ledgers that interrupted deletions of streams have left. Only logs a failure."""
+        with suppress(BookKeeperError):
+            if await child_names(self._tree, self._period_path(RELEASED_PERIOD)):
+                await self.expire(max_periods=1)
 
-    async def _delete(self, current: str, period: str, ledger_id: int) -> None:
-        """Delete a receipt, or move a pinned one to the current period."""
-        if (node := await self._tree.get(path := f"{period}/{ledger_id}")) is None:
+    async def _expired_among(self, periods: Sequence[int], now_ms: int) -> list[int]:
+        """Select the periods that are older than a day, and than the newest rotating backup if there is one."""
+        driver = self._client.context.driver
+        current_period = now_ms // PERIOD_MS
+        older_than_a_day = [period for period in periods if period < current_period - KEPT_PERIODS]
+        if not older_than_a_day or await driver.gc_suspended():
+            return []
+        backups = await read_backup_summary(driver.unwrapped, now_ms)
+        if backups.age_seconds is None:
+            return older_than_a_day
+        periods_since_backup = int(backups.age_seconds * 1000) // PERIOD_MS
+        kept_periods = min(periods_since_backup + BACKUP_MARGIN_PERIODS, MAX_KEPT_PERIODS)
+        return [period for period in older_than_a_day if period < current_period - kept_periods]
+
+    async def _expire_period(self, period: int, current_period: int) -> None:
+        ledger_ids = await self._numbers(self._period_path(period))
+        delete = partial(self._delete_unless_pinned, period, current_period=current_period)
+        await gather_bounded(delete, ledger_ids, DELETED_AT_ONCE)
+        await delete_if_empty(self._tree, self._period_path(period))
+
+    async def _numbers(self, directory: str) -> list[int]:
+        names = await child_names(self._tree, directory)
+        return sorted(int(name) for name in names if name.isdecimal())
+
+    async def _delete_unless_pinned(self, period: int, ledger_id: int, *, current_period: int) -> None:
+        """Delete a receipt's ledger and then its record. Move a pinned receipt to the current period instead."""
+        path = self._record_path(period, ledger_id)
+        node = await self._tree.get(path)
+        if node is None:
             return
-        mark, *pin = node.data.split(b"\n")
-        if pin and (record := await self._tree.get(pin[0].decode(), fresh=True)) and pin[-1] in record.data:
-            await self._tree.make(current)
-            with suppress(RecordRefused):
-                await self._tree.commit([Delete(path), Create(f"{current}/{ledger_id}", node.data)])
+        creator_id, *pin = node.data.split(b"\n")
+        if await self._is_pinned(pin):
+            await transact(self._tree, partial(_move_record, path, self._record_path(current_period, ledger_id)))
         else:
-            await self._ledgers.delete(ledger_id, marked_with(mark))
-            with suppress(NoSuchRecord):
-                await self._tree.delete(path)
+            await self._ledgers.delete(ledger_id, marked_with(creator_id))
+            await delete_if_present(self._tree, path)
+
+    async def _is_pinned(self, pin: Sequence[bytes]) -> bool:
+        """Return whether the record that a pin names still contains the pin's text."""
+        if not pin:
+            return False
+        path = pin[0].decode()
+        text = pin[-1]
+        record = await self._tree.get(path, fresh=True)
+        return record is not None and text in record.data
+
+
+async def _move_record(old_path: str, new_path: str, tx: TreeTransaction) -> None:
+    node = await tx.get(old_path)
+    if node is not None:
+        tx.delete(old_path)
+        tx.put(new_path, node.data)

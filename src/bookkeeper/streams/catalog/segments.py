@@ -2,7 +2,8 @@
 
 Each change is one transaction, with its operations in Java's order. It is conditional on the versions of `ledgers`,
 `maxtxid` and `allocation` that this owner saw last, so only one of two owners succeeds. The other gets `NotOwnerError`
-and must stop. This and the fencing of ledgers keep a stream consistent; the lock only avoids contention.
+and must stop, so a change needs no read and is never repeated. This and the fencing of ledgers keep a stream
+consistent; the lock only avoids contention.
 """
 
 from __future__ import annotations
@@ -11,7 +12,9 @@ from collections.abc import Sequence
 
 from ...errors import NoSuchRecord, NotOwnerError, RecordChanged, RecordExists, StreamStateError
 from ...metadata.api import ANY, Versioned
+from ...metadata.transactions import TreeTransaction
 from ...metadata.tree import Create, Delete, Operation, RecordTree, Write, Written
+from ..formats.segment import SegmentMetadata, encode_segment
 from .paths import completed_name, encode_number, inprogress_name
 from .streams import LogRecords
 
@@ -36,65 +39,91 @@ class LogHead:
         return self._max_txid.value
 
     async def start(self, number: int, data: bytes, *, handover: Sequence[Operation]) -> Written:
-        """Create the metadata node of an in-progress segment.
+        """Create the record of a segment in progress.
 
         The operations in `handover` commit in the same transaction. They remove the ledger's id from the stream's
-        `allocation` node, so that the next writer does not delete the ledger as unused. Raises `NotOwnerError`, and
+        `allocation` record, so that the next writer does not delete the ledger as unused. Raises `NotOwnerError`, and
         `StreamStateError` if the segment number is out of sequence.
         """
-        if number not in (self.max_segment, self.max_segment + 1) or number < 1:
-            raise StreamStateError(f"stream {self._paths.name}: segment {number} does not follow {self.max_segment}")
-        return await self._commit(
-            [
-                *handover,
-                Create(self._paths.segment(inprogress_name(number)), data),
-                Write(self._paths.segments, encode_number(number), self._max_segment.version),
-            ],
-            max_segment=number,
-        )
+        self._check_next(number)
+        changes = [
+            *handover,
+            Create(self._paths.segment(inprogress_name(number)), data),
+            self._write_max_segment(number),
+        ]
+        return await self._commit(changes, max_segment=number)
 
     async def complete(self, number: int, data: bytes, *, last_txid: int) -> None:
         """Mark a segment as completed once its ledger is closed. Raises `NotOwnerError`."""
-        segment, txid = max(number, self.max_segment), max(last_txid, self.max_txid)
-        await self._commit(self._completion(number, data, segment, txid), max_segment=segment, max_txid=txid)
+        max_segment = max(number, self.max_segment)
+        max_txid = max(last_txid, self.max_txid)
+        changes = [
+            *self._completion(number, data),
+            self._write_max_segment(max_segment),
+            self._write_max_txid(max_txid),
+        ]
+        await self._commit(changes, max_segment=max_segment, max_txid=max_txid)
 
     async def roll(self, completed: bytes, started: bytes, *, last_txid: int, handover: Sequence[Operation]) -> Written:
-        """Complete the newest segment and start the next, in one transaction. Raises `NotOwnerError`."""
-        number, txid = self.max_segment, max(last_txid, self.max_txid)
-        return await self._commit(
-            [
-                *handover,
-                Create(self._paths.segment(inprogress_name(number + 1)), started),
-                *self._completion(number, completed, number + 1, txid),
-            ],
-            max_segment=number + 1,
-            max_txid=txid,
-        )
+        """Do the work of `complete` for the newest segment and of `start` for the next, in one transaction."""
+        next_number = self.max_segment + 1
+        max_txid = max(last_txid, self.max_txid)
+        changes = [
+            *handover,
+            Create(self._paths.segment(inprogress_name(next_number)), started),
+            *self._completion(self.max_segment, completed),
+            self._write_max_segment(next_number),
+            self._write_max_txid(max_txid),
+        ]
+        return await self._commit(changes, max_segment=next_number, max_txid=max_txid)
 
-    def _completion(self, number: int, data: bytes, max_segment: int, max_txid: int) -> list[Operation]:
+    async def retract(self, number: int, also: Sequence[Operation] = ()) -> None:
+        """Remove an empty segment in progress, so that its number is used again. Raises `NotOwnerError`.
+
+        To remove several segments, start with the newest, so that each call lowers the stream's highest segment number.
+        The operations in `also` commit in the same transaction.
+        """
+        is_newest = number == self.max_segment
+        max_segment = self.max_segment - 1 if is_newest else self.max_segment
+        changes = [
+            Delete(self._paths.segment(inprogress_name(number)), ANY),
+            self._write_max_segment(max_segment),  # fails if another writer has started a segment with this number
+            *also,
+        ]
+        await self._commit(changes, max_segment=max_segment)
+
+    def attach(self, tx: TreeTransaction, segments: Sequence[SegmentMetadata]) -> None:
+        """Append consecutive completed segments in a publisher's transaction. Do not use this object afterwards.
+
+        Raises `StreamStateError` if the first number is out of sequence.
+        """
+        self._check_next(segments[0].number)
+        for segment in segments:
+            tx.include(Create(self._paths.segment(completed_name(segment.number)), encode_segment(segment)))
+        max_txid = max(self.max_txid, *(segment.last_txid for segment in segments))
+        tx.include(self._write_max_segment(segments[-1].number), self._write_max_txid(max_txid))
+
+    def _check_next(self, number: int) -> None:
+        """Raise `StreamStateError` unless a new segment may have this number."""
+        is_next = number == self.max_segment + 1
+        is_reused = number == self.max_segment and number >= 1  # Java removes an empty segment, but keeps its number
+        if not is_next and not is_reused:
+            raise StreamStateError(f"stream {self._paths.name}: segment {number} does not follow {self.max_segment}")
+
+    def _completion(self, number: int, data: bytes) -> list[Operation]:
         return [
             Create(self._paths.segment(completed_name(number)), data),
             Delete(self._paths.segment(inprogress_name(number)), ANY),
-            Write(self._paths.segments, encode_number(max_segment), self._max_segment.version),
-            Write(self._paths.max_txid, encode_number(max_txid), self._max_txid.version),
         ]
 
-    def attach(self, segments: Sequence[tuple[int, bytes]], *, last_txid: int) -> list[Operation]:
-        """Return the metadata operations that append completed segments, given as (number, encoded metadata) pairs.
+    def _write_max_segment(self, number: int) -> Write:
+        return Write(self._paths.segments, encode_number(number), self._max_segment.version)
 
-        Reload this object after committing them. Raises `StreamStateError` if the first number is out of sequence.
-        """
-        number = segments[0][0]
-        if number not in (self.max_segment, self.max_segment + 1) or number < 1:
-            raise StreamStateError(f"stream {self._paths.name}: segment {number} does not follow {self.max_segment}")
-        txid = max(last_txid, self.max_txid)
-        return [
-            *(Create(self._paths.segment(completed_name(number)), data) for number, data in segments),
-            Write(self._paths.segments, encode_number(segments[-1][0]), self._max_segment.version),
-            Write(self._paths.max_txid, encode_number(txid), self._max_txid.version),
-        ]
+    def _write_max_txid(self, txid: int) -> Write:
+        return Write(self._paths.max_txid, encode_number(txid), self._max_txid.version)
 
     async def _commit(self, changes: Sequence[Operation], *, max_segment: int, max_txid: int | None = None) -> Written:
+        """Commit changes once, and remember the counters that they write together with their new versions."""
         try:
             written = await self._tree.commit(changes)
         except (RecordChanged, RecordExists, NoSuchRecord) as error:
@@ -103,19 +132,3 @@ class LogHead:
         if max_txid is not None:
             self._max_txid = Versioned(max_txid, written[self._paths.max_txid])
         return written
-
-    async def retract(self, number: int, also: Sequence[Operation] = ()) -> None:
-        """Remove an empty in-progress segment, so that its number is used again. Raises `NotOwnerError`.
-
-        To remove several segments, start with the newest, so that each call lowers the stream's highest segment number.
-        The removal uses compare-and-set, since another writer may have started a segment with the same number.
-        """
-        left = self.max_segment - 1 if number == self.max_segment else self.max_segment
-        await self._commit(
-            [
-                Delete(self._paths.segment(inprogress_name(number)), ANY),
-                Write(self._paths.segments, encode_number(left), self._max_segment.version),
-                *also,
-            ],
-            max_segment=left,
-        )

@@ -1,8 +1,8 @@
 """Tracks *staging runs*: sets of ledgers written to be published (appended to streams) later (spec streams §15.7).
 
     <namespace>/.sinks/<sink>/staging/<epoch>-<run>      {"query": "...", "state": "open", "time": ms, "v": 1}
-      <ledger, 18 digits>                                a token: the creator's id, which the ledger must also have
-      part-<6 digits>                                    segments of a publish that takes several transactions
+      <ledger, 18 digits>                                a *token*: the creator's id, which the ledger must also have
+      part-<6 digits>                                    the segments of one step of a publish that takes several
 
 The run's state applies to all its ledgers. Tokens can be added only while it is open. Publishing makes it *taken* and
 clean-up makes it *swept*, both by compare-and-set, so a late publisher and the garbage collector never both succeed.
@@ -10,30 +10,27 @@ clean-up makes it *swept*, both by compare-and-set, so a late publisher and the 
 A token is written before its ledger is created, so no crash leaves a ledger without one. The creator then reads the run
 again. A run ends before its tokens are collected, so either the collector finds the ledger, or the creator finds the
 run ended and deletes it. Checking the token would not suffice: it may be deleted right afterwards. The transaction that
-publishes a ledger deletes its token. Remaining tokens belong to failed or repeated attempts (`collecting`).
+publishes a ledger deletes its token. Remaining tokens belong to failed or repeated attempts (`publishing.collecting`).
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from urllib.parse import quote
 
 from pydantic import SkipValidation
 
-from ...errors import NoSuchRecord, RecordChanged, RecordExists, StreamConflictError, StreamMetadataError
+from ...errors import StreamConflictError, StreamMetadataError
 from ...metadata.transactions import TreeTransaction, transact
-from ...metadata.tree import Check, Create, Node, RecordTree, Write, parent_of
+from ...metadata.tree import Delete, Node, RecordTree, Write
 from ...metadata.versions import Version
 from ...record_format import RecordFormat, Style
 from ..errors import StagingLostError
+from .records import delete_if_empty, delete_if_present
 
-SINKS = ".sinks"
 STAGING = "staging"
 PART = "part-"
-
-MAX_ATTEMPTS = 100
-"""Attempts at a compare-and-set that conflicts with other clients."""
 
 
 class RunState(StrEnum):
@@ -46,7 +43,7 @@ class RunState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """The stored state of a staging run: a set of ledgers written to be appended to streams together."""
+    """The stored state of a staging run."""
 
     path: str
     state: RunState
@@ -57,45 +54,32 @@ class Run:
 
     @property
     def epoch(self) -> int:
-        return int(self.path.rpartition("/")[2].partition("-")[0])
+        """The number of the sink's batch that the run writes."""
+        record_name = self.path.rpartition("/")[2]
+        return int(record_name.partition("-")[0])
 
     @property
     def name(self) -> str:
         return self.path.rpartition("-")[2]
 
-    def becoming(self, state: RunState) -> Write:
-        """Return a conditional metadata write that moves this staging run to `state`."""
-        return Write(self.path, encode_run(replace(self, state=state)), self.version)
-
 
 _FORMAT = RecordFormat(Run, "run record", Style.SORTED, StreamMetadataError, transient=["path", "version"])
 
 
-def sink_path(namespace: str, sink: str) -> str:
-    """Return the path of the metadata node that records a sink's latest commit and holds its uncommitted writes."""
-    return f"{namespace}/{SINKS}/{quote(sink, safe='')}"
+def run_path(sink_path: str, epoch: int, name: str) -> str:
+    return f"{sink_path}/{STAGING}/{epoch}-{name}"
 
 
-def run_path(sink: str, epoch: int, name: str) -> str:
-    """Return the metadata path that tracks the uncommitted ledgers of one attempt to write a sink's batch."""
-    return f"{sink}/{STAGING}/{epoch}-{name}"
+def token_path(run_path: str, ledger_id: int) -> str:
+    return f"{run_path}/{ledger_id:018d}"
 
 
-def token_path(run: str, ledger_id: int) -> str:
-    return f"{run}/{ledger_id:018d}"
-
-
-def part_path(run: str, part: int) -> str:
-    return f"{run}/{PART}{part:06d}"
+def part_path(run_path: str, part: int) -> str:
+    return f"{run_path}/{PART}{part:06d}"
 
 
 def encode_run(run: Run) -> bytes:
     return _FORMAT.encode(run)
-
-
-async def load_run(tree: RecordTree, path: str) -> Run:
-    """Read a staging run's metadata. Raises `StagingLostError` if there is none, `StreamMetadataError`."""
-    return _decode_run(path, await tree.get(path, fresh=True))
 
 
 def _decode_run(path: str, node: Node | None) -> Run:
@@ -107,58 +91,118 @@ def _decode_run(path: str, node: Node | None) -> Run:
         return run
 
 
-async def begin_run(tree: RecordTree, sink: str, epoch: int, name: str, query: str | None, now_ms: int) -> Run:
-    """Register and return a staging run: one attempt by a sink to write a batch. `sink` is the sink's metadata path.
-    Raises `StreamConflictError` if the run already exists."""
-    run = Run(run_path(sink, epoch, name), RunState.OPEN, now_ms, query, 0)
-    for _ in range(MAX_ATTEMPTS):
-        await tree.make(parent_of(run.path))
-        try:
-            return replace(run, version=await tree.create(run.path, encode_run(run)))
-        except RecordExists:
-            raise StreamConflictError(f"run {run.path} already exists") from None
-        except NoSuchRecord:
-            continue  # maintenance has removed the unused sink
-    raise StreamConflictError(f"run {run.path} has too many concurrent changes; try again")
-
-
-async def join_run(tree: RecordTree, sink: str, epoch: int, name: str, query: str | None, now_ms: int) -> Run:
-    """Open or create a staging run, which tracks a write's uncommitted ledgers. Raises `StagingLostError` if ended."""
-    try:
-        return await begin_run(tree, sink, epoch, name, query, now_ms)
-    except StreamConflictError:
-        return await open_run(tree, run_path(sink, epoch, name))
-
-
-async def open_run(tree: RecordTree, path: str) -> Run:
-    """Return the metadata of a staged write. Raises `StagingLostError` if it was already committed or abandoned."""
-    return _if_open(await load_run(tree, path))
-
-
-def _if_open(run: Run) -> Run:
+def _require_open(run: Run) -> Run:
     if run.state is not RunState.OPEN:
         raise StagingLostError(f"run {run.path} is {run.state}: it can no longer be extended or published")
     return run
 
 
-async def add_token(tree: RecordTree, path: str, ledger_id: int, mark: bytes = b"") -> None:
-    """Record the id of a ledger that a staged write is about to create, so that the ledger can be deleted if the write
-    is abandoned. Raises `StagingLostError`."""
-    for _ in range(MAX_ATTEMPTS):
-        run = await open_run(tree, path)
-        try:
-            await tree.commit((Check(path, run.version), Create(token_path(path, ledger_id), mark)))
-            return
-        except (RecordChanged, NoSuchRecord):
-            continue
-    raise StreamConflictError(f"run {path} has too many concurrent changes; try again")
+async def load_run(tree: RecordTree, path: str) -> Run:
+    """Read a run. Raises `StagingLostError` if there is none, and `StreamMetadataError`."""
+    return _decode_run(path, await tree.get(path, fresh=True))
+
+
+async def open_run(tree: RecordTree, path: str) -> Run:
+    """Like `load_run`, but also raise `StagingLostError` if the run was published or abandoned."""
+    return _require_open(await load_run(tree, path))
+
+
+async def begin_run(tree: RecordTree, path: str, query: str | None, now_ms: int, *, exist_ok: bool = False) -> None:
+    """Create an open run. If it exists already, raise `StreamConflictError` unless `exist_ok` is set."""
+
+    async def create(tx: TreeTransaction) -> None:
+        if await tx.get(path) is None:
+            tx.put(path, encode_run(Run(path, RunState.OPEN, now_ms, query, version=0)))
+        elif not exist_ok:
+            raise StreamConflictError(f"run {path} already exists")
+
+    await transact(tree, create)
 
 
 async def beat(tree: RecordTree, path: str, now_ms: int, after_ms: float = 0.0) -> None:
-    """Record that a staged write is alive, unless that was done in the last `after_ms`. Raises `StagingLostError`."""
+    """Record that a run is alive, unless that was done in the last `after_ms`. Raises `StagingLostError`."""
 
     async def store(tx: TreeTransaction) -> None:
-        if now_ms - (run := _if_open(_decode_run(path, await tx.get(path)))).time >= after_ms:
+        run = _require_open(_decode_run(path, await tx.get(path)))
+        if now_ms - run.time >= after_ms:
             tx.put(path, encode_run(replace(run, time=now_ms)))
 
     await transact(tree, store)
+
+
+async def reset_heartbeat(tree: RecordTree, run: Run, now_ms: int) -> None:
+    """Move a heartbeat from the future back to now, unless the run has changed since it was read."""
+
+    async def store(tx: TreeTransaction) -> None:
+        node = await tx.get(run.path)
+        if node is not None and node.version == run.version:
+            tx.put(run.path, encode_run(replace(run, time=now_ms)))
+
+    await transact(tree, store)
+
+
+async def abandon_run(tree: RecordTree, path: str, expected: Version | None = None) -> bool:
+    """End an open run so that its ledgers can be deleted, and return whether this call has done that.
+
+    With `expected`, a run that has another version stays open, because it has shown a sign of life.
+    """
+
+    async def abandon(tx: TreeTransaction) -> bool:
+        node = await tx.get(path)
+        if node is None:
+            return False
+        run = _decode_run(path, node)
+        has_changed = expected is not None and run.version != expected
+        if has_changed or run.state is not RunState.OPEN:
+            return False
+        tx.put(path, encode_run(replace(run, state=RunState.SWEPT)))
+        return True
+
+    return await transact(tree, abandon)
+
+
+def take_run(tx: TreeTransaction, run: Run) -> None:
+    """End a run in the transaction that commits its publish. The commit fails if the run has changed."""
+    tx.include(Write(run.path, encode_run(replace(run, state=RunState.TAKEN)), run.version))
+
+
+async def delete_run(tree: RecordTree, path: str) -> None:
+    """Delete an ended run, unless it still has tokens or parts."""
+    await delete_if_empty(tree, path)
+
+
+async def add_token(tree: RecordTree, run_path: str, ledger_id: int, creator_id: bytes = b"") -> None:
+    """Record the id of a ledger that is about to be created for a run. Raises `StagingLostError` if that has ended."""
+    path = token_path(run_path, ledger_id)
+
+    async def create(tx: TreeTransaction) -> None:
+        await tx.prefetch([run_path, path])
+        _require_open(_decode_run(run_path, await tx.get(run_path)))
+        tx.put(path, creator_id)
+
+    await transact(tree, create)
+
+
+def take_tokens(tx: TreeTransaction, run_path: str, ledger_ids: Iterable[int]) -> None:
+    """Delete the tokens of ledgers that become segments. The commit fails if clean-up has deleted one already."""
+    for ledger_id in ledger_ids:
+        tx.include(Delete(token_path(run_path, ledger_id)))
+
+
+async def delete_token(tree: RecordTree, run_path: str, ledger_id: int) -> None:
+    """Delete the token of a ledger that is gone, or was never created."""
+    await delete_if_present(tree, token_path(run_path, ledger_id))
+
+
+async def add_part(tree: RecordTree, run_path: str, number: int, data: bytes) -> None:
+    """Store the segments of one step of a publish. Raises `StagingLostError` if the run is gone."""
+
+    async def create(tx: TreeTransaction) -> None:
+        _decode_run(run_path, await tx.get(run_path))
+        tx.make(part_path(run_path, number), data)
+
+    await transact(tree, create)
+
+
+async def delete_part(tree: RecordTree, run_path: str, name: str) -> None:
+    await delete_if_present(tree, f"{run_path}/{name}")

@@ -1,87 +1,160 @@
-"""Removes the names that no stream uses any more, such as `orders` after `orders/0` (spec streams §10.10).
+"""Removes the records that deleted and renamed streams have left in a namespace (spec streams §10.10).
 
-The store refuses to delete a record that has children, and every client creates a stream and its missing directories in
-one transaction. So either the removal is refused, or the creation is, which then starts again. A record with data is
-never removed: it is a nested namespace, or belongs to another application.
+They come from Java, from earlier releases, and from clients that crashed or raced with a deletion. Each removal fails
+if the name is in use again, so it needs no lock and no grace period.
+
+For example, the directory `orders` is left after the stream `orders/0`. The store refuses to delete a record that has
+children, and every client creates a stream and its missing directories in one transaction. So either the removal is
+refused, or the creation is, which then starts again. A record with data is never taken for a directory: it is a nested
+namespace, or belongs to another application.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
+from functools import partial
 
-from ...errors import NoSuchRecord, RecordRefused
-from ...metadata.tree import Create, Delete, Node, Operation, RecordTree, parent_of
+from ...errors import InvalidStreamNameError, RecordRefused, StreamConflictError
+from ...metadata.transactions import TreeTransaction, transact
+from ...metadata.tree import Delete, Node, RecordTree, parent_of
 from ...runtime.concurrency import AT_ONCE, gather_bounded
-from .naming import is_reserved
-from .paths import IDENTIFIER, LogPaths
+from ..dlsn import DLSN
+from . import layout
+from .naming import is_reserved, stream_name
+from .paths import LogPaths
+from .records import child_names, child_paths, delete_each, delete_paths
+from .streams import read_subtree
+
+FIRST_POSITION = DLSN(1, 0, 0)
+"""The position of a stream's first record."""
 
 
 def _is_directory(node: Node) -> bool:
-    return not (node.data or node.session)
+    return not node.data and not node.session
 
 
-def _upwards(namespace: str, path: str) -> list[str]:
+def _with_ancestors(namespace: str, path: str) -> list[str]:
     """Return a path and its ancestors below the namespace, deepest first."""
-    return [path, *_upwards(namespace, parent_of(path))] if len(path) > len(namespace) else []
+    paths = []
+    while len(path) > len(namespace):
+        paths.append(path)
+        path = parent_of(path)
+    return paths
 
 
 async def drop_name(tree: RecordTree, paths: LogPaths) -> None:
     """Delete a former stream's name, and the directories above it that this leaves empty."""
-    chain = _upwards(paths.namespace, paths.top)
-    with suppress(RecordRefused):
-        for path, node in zip(chain, await tree.get_many(chain), strict=True):
-            if node is not None and _is_directory(node):
-                with suppress(NoSuchRecord):
-                    await tree.delete(path, node.version)
+    candidates = _with_ancestors(paths.namespace, paths.top)
+    nodes = await tree.get_many(candidates)
+    for path, node in zip(candidates, nodes, strict=True):
+        if node is not None and _is_directory(node):
+            await delete_each(tree, [Delete(path, node.version)])  # skipped if it has other children
 
 
 async def drop_unused_names(tree: RecordTree, namespace: str) -> list[str]:
     """Delete all directories without a stream below them. Return the names that were found to have a stream's root."""
-    nodes: dict[str, Node] = {}
-    used: set[str] = set()
-    rooted, level = [], [namespace]
+    directories: dict[str, Node] = {}  # parents first
+    used_paths: set[str] = set()
+    names_with_root = []
+    level = [namespace]
     while level:
-        below = []
-        for path, listing in zip(level, await gather_bounded(tree.children, level, AT_ONCE), strict=True):
-            names = listing.names if listing else ()
-            below += [f"{path}/{name}" for name in names if not is_reserved(name)]
-            if any(map(is_reserved, names)):
-                used.update(_upwards(namespace, path))
-            if IDENTIFIER in names:
-                rooted.append(path.removeprefix(f"{namespace}/"))
-        found = {path: node for path, node in zip(below, await tree.get_many(below), strict=True) if node}
-        # Empty records beside one with data may be another application's too, as in a ledgers root.
-        foreign = {parent_of(path) for path, node in found.items() if not _is_directory(node)} - {namespace}
-        used.update(each for path in foreign for each in _upwards(namespace, path))
-        level = [path for path, node in found.items() if _is_directory(node) and parent_of(path) not in foreign]
-        nodes |= {path: found[path] for path in level}
-    await delete_each(tree, [Delete(path, nodes[path].version) for path in reversed(nodes) if path not in used])
-    return rooted
+        listings = await gather_bounded(partial(child_names, tree), level, AT_ONCE)
+        children = []
+        for path, names in zip(level, listings, strict=True):
+            children += [f"{path}/{name}" for name in names if not is_reserved(name)]
+            if any(is_reserved(name) for name in names):
+                used_paths.update(_with_ancestors(namespace, path))
+            if layout.STREAM_ROOT in names:
+                names_with_root.append(path.removeprefix(f"{namespace}/"))
+
+        own_directories = await _own_directories(tree, namespace, children)
+        for path in set(children).difference(own_directories):
+            used_paths.update(_with_ancestors(namespace, parent_of(path)))
+        directories |= own_directories
+        level = list(own_directories)
+
+    unused_paths = [path for path in reversed(directories) if path not in used_paths]
+    await delete_each(tree, [Delete(path, directories[path].version) for path in unused_paths])
+    return names_with_root
 
 
-async def delete_each(tree: RecordTree, deletions: Sequence[Delete]) -> None:
-    """Delete records in order and in few transactions, skipping those whose deletion is refused."""
-    if not deletions:
-        return
-    if len(deletions) <= AT_ONCE and tree.limits.fits(deletions):
-        with suppress(RecordRefused):
-            await tree.commit(deletions)
-            return
-    if half := len(deletions) // 2:
-        await delete_each(tree, deletions[:half])
-        await delete_each(tree, deletions[half:])
+async def _own_directories(tree: RecordTree, namespace: str, paths: Sequence[str]) -> dict[str, Node]:
+    """Read records, and return those that are directories of streams and not another application's records.
 
-
-async def while_absent(tree: RecordTree, namespace: str, paths: Iterable[str]) -> list[Operation] | None:
-    """Return operations that change nothing, and fail if any of these records exists. None if one exists already.
-
-    The store has no such check, so they create and delete each path's highest missing ancestor.
+    Below the top level, an empty record beside one with data may be another application's too, as in a ledgers root.
     """
-    missing = set()
-    for path in paths:
-        nodes = await tree.get_many(chain := _upwards(namespace, path))
-        if nodes[0] is not None:
-            return None
-        missing.add([each for each, node in zip(chain, nodes, strict=True) if node is None][-1])
-    return [operation for path in sorted(missing) for operation in (Create(path), Delete(path))]
+    nodes = await tree.get_many(paths)
+    found = {path: node for path, node in zip(paths, nodes, strict=True) if node is not None}
+    foreign_parents = {parent_of(path) for path, node in found.items() if not _is_directory(node)}
+    foreign_parents.discard(namespace)
+    return {
+        path: node for path, node in found.items() if _is_directory(node) and parent_of(path) not in foreign_parents
+    }
+
+
+async def drop_late_subscribers(tree: RecordTree, namespace: str, names: Sequence[str]) -> None:
+    """Delete the roots that readers have created again, by storing a position after their stream was deleted.
+
+    `names` are those that have a stream's root.
+    """
+    streams = [LogPaths(namespace, name) for name in names]
+    segment_directories = await tree.get_many([paths.segments for paths in streams])
+    for paths, segment_directory in zip(streams, segment_directories, strict=True):
+        is_stream = segment_directory is not None
+        if not is_stream and await transact(tree, partial(_delete_root_without_stream, paths)):
+            await drop_name(tree, paths)
+
+
+async def _delete_root_without_stream(paths: LogPaths, tx: TreeTransaction) -> bool:
+    """Delete a root that has only subscribers, and return whether it was deleted.
+
+    It stays while a reader holds a lock. It also stays if a position is at the start, because an application may
+    register a subscriber before it creates the stream.
+    """
+    children = await tx.children(paths.root)
+    has_only_subscribers = {layout.SUBSCRIBERS.name, layout.READ_LOCK.name}.issuperset(children)
+    if not has_only_subscribers:
+        return False
+
+    records = await read_subtree(tx, paths)
+    has_reader = any(node.session for node in records.values())
+    positions = [node.data for path, node in records.items() if parent_of(path) == paths.subscribers and node.data]
+    awaits_stream = any(DLSN.parse(position.decode("latin-1")) <= FIRST_POSITION for position in positions)
+    if has_reader or awaits_stream:
+        return False
+
+    for path in records:
+        await tx.get(path)
+        tx.delete(path)
+    return True
+
+
+async def drop_external_records(tree: RecordTree, namespace: str, known_streams: Collection[str]) -> None:
+    """Delete the settings, truncation marks and offload indexes of the names that no stream has.
+
+    `known_streams` are names that need not be checked.
+    """
+    for directory in layout.PER_STREAM_DIRECTORIES:
+        directory_path = directory.below(namespace)
+        for child in await child_names(tree, directory_path, fresh=True):
+            name = directory.stream_of(child)
+            if name in known_streams:
+                continue
+            with suppress(StreamConflictError, RecordRefused, InvalidStreamNameError):
+                paths = LogPaths(namespace, stream_name(name))
+                await _drop_external_record(tree, paths, directory, f"{directory_path}/{child}")
+
+
+async def _drop_external_record(tree: RecordTree, paths: LogPaths, directory: layout.Directory, path: str) -> None:
+    """Delete a stream's record in one of the per-stream directories, unless a stream has that name."""
+
+    async def delete_if_unused(tx: TreeTransaction) -> None:
+        if await tx.get(paths.root) is None:
+            tx.delete(path)
+
+    if await tree.get(paths.root, fresh=True) is not None:
+        return
+    if directory.has_nested_children:  # its name has an incarnation, which no later stream can have
+        await delete_paths(tree, await child_paths(tree, path, fresh=True))
+    await transact(tree, delete_if_unused)

@@ -1,62 +1,30 @@
-"""Create, load, list, delete and rename streams (spec streams §3, §10).
+"""Creates, loads and lists streams (spec streams §3). `renaming` and `deletion` end them.
 
-A stream exists once all its metadata records do. One transaction creates those that are missing, which also completes a
-stream that an old client left half created. Loading returns the highest segment number and txid, with the versions that
-an owner's changes need.
-
-Deletion and renaming remove the stream's records in one transaction, together with the caller's lock node. That fails
-while any other client is in the lock, and leaves no moment between unlocking and removal in which a writer could start.
-Streams with longer names below it are not affected.
-
-A stream with more segments than one transaction holds is renamed in steps. The first creates the target and marks the
-version records of both streams, which keeps other clients out of them. The next ones move segments, so each is always
-in exactly one stream. The last moves the rest and clears the mark. Calling `rename` again resumes after a crash.
+A stream exists once all its records do. One transaction creates those that are missing, which also completes a stream
+that an old client left half created.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Sequence
 from dataclasses import dataclass
 
-from ...errors import (
-    LockError,
-    NamespaceNotBoundError,
-    NoSuchRecord,
-    RecordExists,
-    RecordNotEmpty,
-    RecordRefused,
-    StreamExistsError,
-    StreamNotFoundError,
-)
+from ...errors import NamespaceNotBoundError, StreamExistsError, StreamNotFoundError
 from ...metadata.api import Versioned
-from ...metadata.tree import Check, Create, Delete, EphemeralNode, Node, Operation, RecordTree, Write
+from ...metadata.transactions import TreeTransaction, transact
+from ...metadata.tree import Node, Operation, RecordTree, Write
 from ...runtime.concurrency import concurrently
+from . import layout
 from .naming import is_reserved, stream_name
-from .pages import segment_records
-from .paths import (
-    IDENTIFIER,
-    INPROGRESS,
-    LAYOUT_VERSION,
-    RENAMING,
-    SIDE_RECORDS,
-    LogPaths,
-    SideRecord,
-    check_layout,
-    parse_allocation,
-    parse_max_segment,
-    parse_max_txid,
-)
-from .retired_names import is_retired, shows_retired
-from .stale_records import drop_name
+from .paths import LogPaths, check_layout, parse_allocation, parse_max_segment, parse_max_txid
+from .records import child_names
+from .retired_names import shows_retired
 
-MOVED_AT_ONCE = 1000
 PARENTS_CHECKED = 200
-MAX_LISTINGS = 100
+"""Bounds the listings with which `Logs.parents` looks for nested streams."""
 
-_LEAVES = [kind for kind in SIDE_RECORDS if not kind.has_children]
-
-DeleteLedger = Callable[[int], Awaitable[object]]
-"""Deletes a ledger if it exists."""
+DROPPED = b"dropped"
+"""The data of a stream's record `reused` once it has lost a segment. A coordinator clears it after its repair."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,30 +33,30 @@ class LogRecords:
 
     paths: LogPaths
     max_segment: Versioned[int]
-    """Highest number that a segment ever had; 0: there was none."""
+    """The highest number that a segment ever had, or 0 if there was none."""
     max_txid: Versioned[int]
-    """Highest txid of completed segments."""
+    """The highest transaction id of the completed segments."""
     allocation: Versioned[int | None]
     """The ledger allocated for a segment that has not been started."""
-    life: int = 0
+    incarnation: int = 0
     """Differs between streams that had the same name."""
     layout_write_id: int = 0
-    """The write id of the layout version record. It identifies the stream too, and that record shows a rename."""
+    """The write id of the record `version`. It identifies the stream too, and that record also shows a rename."""
     reused: bool = False
     """Whether the stream has given up segment numbers that held records, or was renamed to or from a used name."""
     retired: bool = False
     """Whether the stream's name may have belonged to an earlier stream that had segments."""
     topic_mark: str | None = None
-    """The random value from which the topic's id derives, if a broker has adopted the stream."""
+    """The random value from which the topic's id derives, if an existing stream was made a topic."""
 
-    def check_life(self, life: int | None) -> None:
-        """Raise `StreamNotFoundError` if the stream was deleted and recreated since its identity `life` was read."""
-        if life not in (None, self.life):
+    def check_incarnation(self, expected: int | None) -> None:
+        """Raise `StreamNotFoundError` if this is another stream than the one whose incarnation was read earlier."""
+        if expected is not None and expected != self.incarnation:
             raise StreamNotFoundError(f"stream {self.paths.name} was deleted and created again; nothing was changed")
 
 
 class Logs:
-    """Creates, lists, renames and deletes the metadata of one namespace's streams."""
+    """Creates, loads and lists the streams of one namespace. DistributedLog calls a stream a *log*."""
 
     def __init__(self, tree: RecordTree, namespace: str) -> None:
         self._tree = tree
@@ -98,297 +66,194 @@ class Logs:
         """Return the metadata paths of a stream. Raises `InvalidStreamNameError`."""
         return LogPaths(self._namespace, stream_name(name))
 
-    # --- one stream ---
-
     async def create(self, name: str, *, exist_ok: bool = False) -> LogRecords:
         """Create a stream's metadata and return it. Raises `StreamExistsError`, `NamespaceNotBoundError`."""
         paths = self.paths(name)
-        made = False
-        while True:
-            records = paths.records()
-            nodes = await self._tree.get_many(list(records))
-            missing = [path for path, node in zip(records, nodes, strict=True) if node is None]
-            if not missing and not (made or exist_ok):
-                raise StreamExistsError(f"stream {paths.name} already exists")
-            if not missing:
-                return await self.load(name)
-            try:
-                await self._tree.commit([Create(path, records[path]) for path in missing])
-                made = True
-            except RecordExists:
-                continue  # another client is creating it
-            except NoSuchRecord as error:
-                if error.path == self._namespace:
-                    raise NamespaceNotBoundError(f"there is no namespace at {self._namespace}") from None
+
+        async def create_missing(tx: TreeTransaction) -> bool:
+            await tx.prefetch([self._namespace, *paths.records()])
+            if await tx.peek(self._namespace) is None:
+                raise NamespaceNotBoundError(f"there is no namespace at {self._namespace}")
+            nodes = [await tx.peek(path) for path in paths.records()]
+            create_stream(tx, paths)
+            return None in nodes
+
+        was_created = await transact(self._tree, create_missing)
+        if not was_created and not exist_ok:
+            raise StreamExistsError(f"stream {paths.name} already exists")
+        return await self.load(name)
 
     async def load(self, name: str) -> LogRecords:
-        """Read a stream's identity, highest segment and txid. Raises `StreamNotFoundError`, `StreamMetadataError`."""
-        paths = self.paths(name)
-        wanted = (paths.root, paths.segments, paths.max_txid, paths.allocation, paths.version)
-        *nodes, reused, retired, bitmap, topic = await self._tree.get_fresh(
-            (*wanted, paths.lock, paths.read_lock, paths.reused, paths.retired, paths.retired_names, paths.topic)
-        )
-        there = [node for node in nodes if node is not None]
-        if len(there) < len(nodes):
-            raise StreamNotFoundError(f"there is no stream {paths.name} in {self._namespace}")
-        root, segments, txid, allocation, version, *_ = there
-        check_layout(version.data, paths)
-        return LogRecords(
-            paths,
-            Versioned(parse_max_segment(segments.data, paths.segments), segments.version),
-            Versioned(parse_max_txid(txid.data), txid.version),
-            Versioned(parse_allocation(allocation.data, paths.allocation), allocation.version),
-            root.write_id,
-            version.write_id,
-            reused is not None,
-            shows_retired(paths, retired, bitmap),
-            None if topic is None else topic.data.decode("latin-1"),
-        )
+        """Read a stream's metadata apart from its segments. Raises `StreamNotFoundError`, `StreamMetadataError`."""
+        return await load_stream(self._tree, self.paths(name))
 
     async def max_segment(self, name: str) -> int:
         """Return the highest segment number that a stream has had, without listing segments; 0 if it is missing."""
         try:
-            return (await self.load(name)).max_segment.value
+            records = await self.load(name)
         except StreamNotFoundError:
             return 0
+        return records.max_segment.value
 
     async def exists(self, name: str) -> bool:
         return await self._tree.get(self.paths(name).segments, fresh=True) is not None
 
-    # --- listing ---
-
     async def names(self, prefix: str = "", *, recursive: bool = False) -> AsyncGenerator[str, None]:
         """Yield the names of the streams directly below `prefix` in ascending order; with `recursive`, of all below."""
-        at = f"{self._namespace}/{stream_name(prefix)}" if prefix else self._namespace
-        listing = await self._tree.children(at, fresh=True)
-        parts = [part for part in (() if listing is None else listing.names) if not is_reserved(part)]
-        names = [f"{stream_name(prefix)}/{part}" if prefix else part for part in parts]
-        nodes = await self._tree.get_many([LogPaths(self._namespace, name).segments for name in names])
+        names = await self._names_below(prefix, fresh=True)
+        segment_directories = [LogPaths(self._namespace, name).segments for name in names]
+        nodes = await self._tree.get_many(segment_directories)
         for name, node in zip(names, nodes, strict=True):
-            if node is not None:
+            is_stream = node is not None
+            if is_stream:
                 yield name
             if recursive:
-                async for below in self.names(name, recursive=True):
-                    yield below
+                async for nested in self.names(name, recursive=True):
+                    yield nested
 
     async def parents(self, prefix: str, streams: Sequence[str]) -> list[str]:
         """Return the names directly below `prefix` that act as directories, such as `orders` for `orders/eu`.
 
-        `streams` lists the streams directly below `prefix`. Checks up to `PARENTS_CHECKED` streams and as many other
-        names.
+        `streams` lists the streams directly below `prefix`. Checks up to `PARENTS_CHECKED` of those, and as many
+        other names.
         """
-        start = f"{stream_name(prefix)}/" if prefix else ""
-        listing = await self._tree.children(f"{self._namespace}/{start}".removesuffix("/"))
-        names = {start + part for part in (listing.names if listing else ()) if not is_reserved(part)}
-        candidates = [*sorted(names.difference(streams))[:PARENTS_CHECKED], *streams[:PARENTS_CHECKED]]
-        below = await concurrently(self._tree.children(f"{self._namespace}/{name}") for name in candidates)
-        found = zip(candidates, below, strict=True)
-        return sorted(name for name, each in found if each and not all(map(is_reserved, each.names)))
+        names = await self._names_below(prefix)
+        other_names = sorted(set(names).difference(streams))
+        candidates = [*other_names[:PARENTS_CHECKED], *streams[:PARENTS_CHECKED]]
+        listings = await concurrently(child_names(self._tree, f"{self._namespace}/{name}") for name in candidates)
+        parents = []
+        for name, children in zip(candidates, listings, strict=True):
+            if any(not is_reserved(child) for child in children):
+                parents.append(name)
+        return sorted(parents)
 
-    # --- deleting and renaming ---
-
-    async def delete(
-        self,
-        name: str,
-        lock: EphemeralNode,
-        *,
-        ledger_of: Callable[[bytes], int],
-        delete_ledger: DeleteLedger,
-        before: Callable[[int], Awaitable[object]] | None = None,
-    ) -> None:
-        """Delete a stream and its ledgers while holding its write lock. Raises `StreamNotFoundError`, `LockError`.
-
-        Each ledger is deleted before its segment's metadata, so a failed call leaks no ledger and can be repeated. A
-        stream that another client is using stays intact. The callback `before` receives the stream's unique id before
-        anything is deleted. It must delete the side records that have children.
-        """
-        records = await self.load(name)
-        paths = records.paths
-        found = await self._unused(paths, lock)
-        segments = {
-            path: [*map(ledger_of, segment_records(path, node.data))] for path, node in _oldest_first(paths, found)
-        }
-        await self._retire(records)
-        if before is not None:
-            await before(records.life)
-        try:
-            for path, ledger_ids in segments.items():
-                for ledger_id in ledger_ids:
-                    await delete_ledger(ledger_id)
-                await self._tree.commit([Check(lock.path), Delete(path)])
-            if records.allocation.value is not None:
-                await delete_ledger(records.allocation.value)
-            await self._tree.commit(await self._removal(paths, lock))
-        except (RecordNotEmpty, NoSuchRecord) as error:
-            raise LockError(f"stream {paths.name} is in use: {error}") from None
-        await drop_name(self._tree, paths)
-
-    async def _retire(self, records: LogRecords) -> None:
-        """Record that a stream's name was used, so that a later stream of that name can detect stale read positions."""
-        if records.max_segment.value and not records.retired:
-            await self._tree.make(records.paths.retired)
-
-    async def rename(self, old: str, new: str, lock: EphemeralNode) -> None:
-        """Rename a stream, keeping its subscribers and settings. The caller must hold the stream's write lock. Raises
-        `StreamNotFoundError`, `StreamExistsError`, `LockError`."""
-        source, target = self.paths(old), self.paths(new)
-        also = await self._side_moves(source, target)
-        intent = RENAMING + f"{source.name} {target.name}".encode()
-        version = await self._tree.get(source.version, fresh=True)
-        try:
-            resumed = version is not None and version.data == intent
-            if resumed or not await self._start_rename(source, target, lock, intent, also):
-                await self._finish_rename(source, target, lock, also)
-        except RecordExists:
-            raise StreamExistsError(f"stream {target.name} already exists") from None
-        except RecordRefused as error:
-            raise LockError(f"stream {source.name} is in use: {error}; repeat the rename") from None
-        if not target.top.startswith(f"{source.top}/"):
-            await drop_name(self._tree, source)
-
-    async def _start_rename(
-        self, source: LogPaths, target: LogPaths, lock: EphemeralNode, intent: bytes, also: Sequence[Operation]
-    ) -> bool:
-        """Rename a stream in one metadata transaction and return True. If that transaction would be too large, only
-        flag the old and new names as being renamed, and return False."""
-        loaded = await self.load(source.name)
-        if await self._tree.get(target.root, fresh=True) is not None:
-            raise StreamExistsError(f"stream {target.name} already exists")
-        above = [path for path in target.records() if not path.startswith(target.root)]
-        records = await self._unused(source, lock)
-        name_reused = loaded.retired or await is_retired(self._tree, target)
-        await self._retire(loaded)
-        if name_reused and source.reused not in dict(records):
-            await self._tree.make(source.reused)
-            records = await self._unused(source, lock)
-        ending = await self._side_records(source, records[0][1].write_id, (kind for kind in _LEAVES if kind.by_life))
-        changes: list[Operation] = [*map(Delete, ending)]
-        whole = [*changes, *_moves(source, target, records), *also]
-        if self._tree.limits.fits([*map(Create, above), *whole]):
-            await self._commit_below(above, whole)
-            return True
-        skeleton = target.records() | {target.version: intent}
-        changes += [Create(path, data) for path, data in skeleton.items() if path not in above]
-        head = dict(records)[source.segments]  # rewritten, so that the next change by a former writer fails
-        changes += [Check(lock.path), Write(source.segments, head.data, head.version), Write(source.version, intent)]
-        await self._commit_below(above, changes)
-        return False
-
-    async def _commit_below(self, directories: Sequence[str], changes: Sequence[Operation]) -> None:
-        """Commit changes together with their missing directories, which other clients may create or remove."""
-        for attempt in range(1, MAX_LISTINGS + 1):
-            nodes = zip(directories, await self._tree.get_many(directories), strict=True)
-            try:
-                await self._tree.commit([*(Create(path) for path, node in nodes if node is None), *changes])
-                return
-            except (NoSuchRecord, RecordExists) as error:
-                if error.path not in directories or attempt == MAX_LISTINGS:
-                    raise
-
-    async def _finish_rename(
-        self, source: LogPaths, target: LogPaths, lock: EphemeralNode, also: Sequence[Operation]
-    ) -> None:
-        segments = _oldest_first(source, await self._unused(source, lock))
-        count = MOVED_AT_ONCE
-        while segments:
-            step = [Check(lock.path), *_moves(source, target, segments[:count])]
-            if count > 1 and not self._tree.limits.fits(step):
-                count //= 2
-                continue
-            await self._tree.commit(step)
-            del segments[:count]
-        skeleton = target.records()
-        last: list[Operation] = []
-        for change in _moves(source, target, await self._unused(source, lock)):
-            if not isinstance(change, Create) or change.path not in skeleton:
-                last.append(change)
-            elif change.path != target.root:
-                last.append(Write(change.path, LAYOUT_VERSION if change.path == target.version else change.data))
-        await self._tree.commit([*last, *also])
-
-    async def _unused(self, paths: LogPaths, lock: EphemeralNode) -> list[tuple[str, Node]]:
-        """Check that no other client uses a stream and `lock` is still held, and return the stream's metadata nodes.
-        Raises `LockError` if either check fails."""
-        for _ in range(MAX_LISTINGS):
-            if (records := await self._below(paths)) is not None:
-                break
-        else:
-            raise LockError(f"stream {paths.name} is in use: its segments keep changing; try again")
-        if not records:
-            raise StreamNotFoundError(f"there is no stream {paths.name} in {self._namespace}")
-        if any(node.session and path != lock.path for path, node in records):
-            raise LockError(f"stream {paths.name} is in use; close its subscribers and waiting writers first")
-        if await self._tree.get(lock.path, fresh=True) is None:
-            raise LockError(f"the lock of stream {paths.name} was lost with the metadata session; try again")
-        return records
-
-    async def _removal(self, paths: LogPaths, lock: EphemeralNode) -> list[Operation]:
-        """Return the operations that delete a stream's metadata. Raises `LockError` if another client is using it."""
-        records = await self._unused(paths, lock)
-        if _oldest_first(paths, records):  # removing them here would leak their ledgers
-            raise LockError(f"stream {paths.name} is in use: its segments changed during the deletion; try again")
-        moving = f"{paths.subscribers}/"  # a Spark job stores its position without a lock, and may do so at any time
-        removal = [
-            Delete(path) if path.startswith(moving) else Delete(path, node.version) for path, node in records[::-1]
-        ]
-        return [*removal, *map(Delete, await self._side_records(paths, records[0][1].write_id))]
-
-    async def _side_records(self, paths: LogPaths, life: int, kinds: Iterable[SideRecord] = _LEAVES) -> list[str]:
-        """Return the paths of a stream's side records, for the transaction that ends it, and create the missing ones.
-
-        Otherwise a client could create one just before that transaction, and leave it to the next stream of that name.
-        """
-        found = [kind.path(paths.namespace, paths.name, life) for kind in kinds]
-        for path in found:
-            await self._tree.make(path)
-        return found
-
-    async def _side_moves(self, source: LogPaths, target: LogPaths) -> list[Operation]:
-        """Return the operations that move the side records which follow a stream's name."""
-        moves: list[Operation] = []
-        kinds = [kind for kind in _LEAVES if not kind.by_life]
-        for kind, old in zip(kinds, await self._side_records(source, 0, kinds), strict=True):
-            node, leftover = await self._tree.get_fresh([old, new := kind.path(target.namespace, target.name)])
-            moves += [] if leftover is None else [Delete(new)]
-            moves += [] if node is None else [Create(new, node.data), Delete(old, node.version)]
-        return moves
-
-    async def _below(self, paths: LogPaths) -> list[tuple[str, Node]] | None:
-        """Read all of a stream's metadata nodes, parents first. Return None if a segment's node has vanished since it
-        was listed, because retention and compaction move segments to other nodes without the stream's lock."""
-        found: list[tuple[str, Node]] = []
-        level = [paths.root]
-        while level:
-            nodes = await self._tree.get_many(level)
-            there = [(path, node) for path, node in zip(level, nodes, strict=True) if node is not None]
-            if any(path.startswith(f"{paths.segments}/") for path in set(level).difference(dict(there))):
-                return None
-            found += there
-            level = []
-            for path, node in there:
-                leaf = node.session or path.startswith(f"{paths.segments}/")
-                listing = None if leaf else await self._tree.children(path)
-                level += [f"{path}/{name}" for name in (() if listing is None else listing.names)]
-        return found
+    async def _names_below(self, prefix: str, *, fresh: bool = False) -> list[str]:
+        """Return the full names of the streams and directories directly below `prefix`, in ascending order."""
+        directory = self._namespace
+        name_prefix = ""
+        if prefix:
+            directory = self.paths(prefix).top
+            name_prefix = f"{stream_name(prefix)}/"
+        children = await child_names(self._tree, directory, fresh=fresh)
+        return [name_prefix + child for child in children if not is_reserved(child)]
 
 
-def _oldest_first(paths: LogPaths, records: Sequence[tuple[str, Node]]) -> list[tuple[str, Node]]:
-    """Return the segments' metadata nodes in deletion order: oldest first, and in-progress segments last. This keeps an
-    active reader from mistaking a partly deleted stream for one that ends earlier."""
-    segments = [each for each in records if each[0].startswith(f"{paths.segments}/")]
-    return sorted(segments, key=lambda each: each[0].startswith(paths.segment(INPROGRESS)))
+def create_stream(tx: TreeTransaction, paths: LogPaths) -> None:
+    """Create those of a stream's records that do not exist yet."""
+    for path, data in paths.records().items():
+        tx.make(path, data)
 
 
-def _moves(source: LogPaths, target: LogPaths, records: Sequence[tuple[str, Node]]) -> list[Operation]:
-    """Return the operations that move a renamed stream's metadata nodes to its new path, dropping ephemeral nodes."""
-    return [
-        *(
-            Create(target.root + path.removeprefix(source.root), node.data)
-            for path, node in records
-            if not node.session
-        ),
-        *(Delete(path, node.version) for path, node in reversed(records)),
+async def load_stream(tree: RecordTree, paths: LogPaths) -> LogRecords:
+    """Read a stream's metadata apart from its segments. Raises `StreamNotFoundError`, `StreamMetadataError`."""
+    required = [
+        paths.root,
+        paths.segments,
+        paths.max_txid,
+        paths.allocation,
+        paths.version,
+        paths.lock,
+        paths.read_lock,
     ]
+    optional = [paths.reused, paths.retired, paths.retired_names, paths.topic]
+    wanted = required + optional
+    nodes = await tree.get_fresh(wanted)
+    found = {path: node for path, node in zip(wanted, nodes, strict=True) if node is not None}
+    if any(path not in found for path in required):
+        raise paths.not_found()
+    check_layout(found[paths.version].data, paths)
+
+    segments = found[paths.segments]
+    max_txid = found[paths.max_txid]
+    allocation = found[paths.allocation]
+    topic = found.get(paths.topic)
+    return LogRecords(
+        paths,
+        max_segment=Versioned(parse_max_segment(segments.data, paths.segments), segments.version),
+        max_txid=Versioned(parse_max_txid(max_txid.data), max_txid.version),
+        allocation=Versioned(parse_allocation(allocation.data, paths.allocation), allocation.version),
+        incarnation=found[paths.root].write_id,
+        layout_write_id=found[paths.version].write_id,
+        reused=paths.reused in found,
+        retired=shows_retired(paths, found.get(paths.retired), found.get(paths.retired_names)),
+        topic_mark=None if topic is None else topic.data.decode("latin-1"),
+    )
 
 
-assert IDENTIFIER.startswith("<"), "so that no name of a stream can be the record of another"
+async def read_subtree(tx: TreeTransaction, paths: LogPaths) -> dict[str, Node]:
+    """Read a stream's root and all records below it except those of its segments, by path and parents first.
+
+    This includes the members of its locks, and records that the layout does not declare. The commit checks none.
+    """
+    declared_depths = {directory.below(paths.root): directory.depth for directory in layout.STREAM_DIRECTORIES}
+    declared_depths[paths.segments] = 0
+
+    found = {}
+    level: dict[str, int | None] = {paths.root: None}  # each path with the number of levels below it, if known
+    while level:
+        directories = [path for path, depth in level.items() if depth != 0]
+        await tx.prefetch(level, directories)
+        for path in level:
+            node = await tx.peek(path)
+            if node is not None:
+                found[path] = node
+        next_level = {}
+        for directory in directories:
+            depth = level[directory]
+            child_depth = None if depth is None else depth - 1
+            for name in await tx.children(directory):
+                child = f"{directory}/{name}"
+                next_level[child] = declared_depths.get(child, child_depth)
+        level = next_level
+    return found
+
+
+async def note_dropped_segment(tree: RecordTree, paths: LogPaths, *, notify_coordinator: bool) -> None:
+    """Record that a stream gives up a segment that may have held records, whose number it will use again.
+
+    With `notify_coordinator`, also tell Kafka's transaction coordinator that this log has lost records.
+    """
+
+    async def note(tx: TreeTransaction) -> None:
+        if await tx.get(paths.version) is None:
+            raise paths.not_found()
+        if notify_coordinator:
+            tx.put(paths.reused, DROPPED)
+        else:
+            tx.make(paths.reused)
+
+    await transact(tree, note)
+
+
+def note_unrepaired(paths: LogPaths) -> Operation:
+    """Return the operation by which a coordinator notes that its log, which has dropped a segment, needs a repair."""
+    return Write(paths.reused, DROPPED)
+
+
+def note_repaired(paths: LogPaths) -> Operation:
+    """Return the operation that undoes `note_unrepaired`. The record stays, because positions still need tags."""
+    return Write(paths.reused, b"")
+
+
+async def assign_topic_mark(tree: RecordTree, paths: LogPaths, proposed: bytes) -> bytes | None:
+    """Store the value from which a topic's id derives, unless the stream has one already.
+
+    Return the value that the stream then has, or None if the stream does not exist.
+    """
+
+    async def assign(tx: TreeTransaction) -> bytes | None:
+        await tx.prefetch([paths.root, paths.topic])
+        if await tx.get(paths.root) is None:
+            return None
+        stored = await tx.get(paths.topic)
+        if stored is not None:
+            return stored.data
+        tx.put(paths.topic, proposed)
+        return proposed
+
+    return await transact(tree, assign)
+
+
+def store_producer_state(tx: TreeTransaction, paths: LogPaths, data: bytes) -> None:
+    """Store the encoded state of a stream's Kafka producers."""
+    tx.put(paths.producers, data)

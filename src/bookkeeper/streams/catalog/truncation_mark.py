@@ -1,121 +1,161 @@
-"""The truncation mark, which records how far a stream is truncated (spec streams §10.1).
+"""The *truncation mark*: the record that says how far a stream is truncated (spec streams §10.1).
 
-    <namespace>/.retention/<stream>.<life>    {"before": "<position>", "v": 1}
-                                              {"before": "<position>", "superseded": 17, "v": 1}
+    <namespace>/.retention/<stream>.<incarnation>    empty, or {"before": "<position>", "v": 1} with optional fields
 
-`superseded` (optional): the stream was overwritten from this segment on, which also hides earlier offloaded copies.
+The position never decreases. The mark is written before segments are flagged as truncated, and each transaction that
+rewrites a segment's record checks the mark's version. So a slow client cannot undo a later truncation, and any client
+can finish an interrupted one.
 
-`discarded` (optional, a position): the application truncated the stream here, so earlier records are hidden in
-offloaded copies too. Retention and offload advance only `before`, which hides only the records in ledgers.
-
-`deleted` (optional, a position): the end of the newest deleted segment. A reader that resumes there missed nothing.
-`deleted_tag` (optional) tells that segment apart from others that had the same number (see the `tags` module).
-
-`seen` (optional, pairs of segment number and time): when retention first saw segments completed (`ages`).
-`seen_dirty` (optional): the same for compaction's minimum lag, which keeps its sightings for a different time.
-
-`offset` (optional): the sequence id at `before`, so that a partition's start does not depend on its oldest ledger.
-
-`receipt` (optional): the name and contents of the newest receipt of a truncation, which replaces the earlier ones.
-
-`before` never decreases. The mark is written before segments are flagged as truncated, and each such transaction checks
-the mark's version. So a slow client cannot undo a later truncation, and any client can finish an interrupted one. The
-mark is deleted with its stream and never recreated (`names.logs`).
+The mark is deleted when its stream is deleted or renamed, and is never created again. So a transaction that requires it
+cannot change a later stream of the same name.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from ...errors import NoSuchRecord, RecordChanged, RecordExists, StreamMetadataError, StreamNotFoundError
-from ...metadata.tree import Check, Create, Node, RecordTree, Write, parent_of
+from ...errors import StreamMetadataError
+from ...metadata.transactions import Conflict, TreeTransaction, transact
+from ...metadata.tree import Check, Node, RecordTree, Write
 from ...metadata.versions import Version
 from ...record_format import RecordFormat, Style
 from ..dlsn import DLSN, stored_text
 from ..formats.label import Cut
-from .paths import LogPaths, check_layout
+from . import layout
+from .paths import LAYOUT_VERSION, LogPaths, check_layout
 
 NOWHERE = DLSN(0, 0, 0)
+"""A position before all records."""
 
 Sightings = tuple[tuple[int, int], ...]
-"""Ascending pairs (segment, time): all segments up to this number were completed before this time."""
+"""Ascending pairs of a segment number and a time: all segments up to that number were completed before that time."""
 
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """A snapshot of the metadata record that says how far a stream is truncated: its truncation mark."""
+    """A snapshot of a stream's truncation mark."""
 
     path: str
     before: DLSN
+    """The records in ledgers before this position are truncated. Retention and offload advance only this."""
     version: Version
     superseded: int = 0
-    """The first segment that is not overwritten."""
+    """The stream was overwritten from this segment on, which also hides earlier offloaded copies."""
     discarded: DLSN = NOWHERE
-    """Offloaded records before this position are truncated too."""
+    """The application has truncated the stream here, so earlier records are hidden in offloaded copies too."""
     deleted: DLSN = NOWHERE
+    """The end of the newest deleted segment. A reader that resumes there has missed nothing."""
     seen: Sightings = ()
+    """When retention first saw segments completed, which bounds their age if their writer's clock is in doubt."""
     seen_dirty: Sightings = ()
+    """The same for compaction's minimum lag, which keeps these times for a different period."""
     offset: int | None = None
+    """The sequence id at `before`, so that a partition's start does not depend on its oldest ledger."""
     receipt: tuple[str, Cut] | None = None
+    """The name and contents of the newest receipt of a truncation, which replaces the earlier ones."""
 
     def cut(self, freed: int) -> Cut:
         """Describe this truncation for a receipt. `freed` is the highest number of a segment that is to be deleted."""
-        freed = max(freed, self.receipt[1].freed if self.receipt else 0)
+        if self.receipt is not None:
+            _, previous = self.receipt
+            freed = max(freed, previous.freed)
         return Cut(stored_text(self.before), stored_text(self.discarded), self.offset, freed)
 
-    @property
-    def unchanged(self) -> Check:
-        """An operation that fails its transaction if the stream's truncation state has changed since it was read."""
-        return Check(self.path, self.version)
-
     def advanced(self, before: DLSN, *, discard: bool = False, offset: int | None = None) -> Mark:
-        """Return a copy with the truncation point advanced to `before`. `discard` truncates offloaded records too."""
-        discarded = max(before, self.discarded) if discard else self.discarded
-        offset = offset if before > self.before else self.offset
-        return replace(self, before=max(before, self.before), discarded=discarded, offset=offset)
+        """Return a copy that truncates at least the records before a position, whose sequence id is `offset` if known.
 
-    def write(self) -> Write:
-        """Return the versioned metadata write that stores this truncation state, for the caller to commit."""
-        return Write(self.path, _encode(self), self.version)
+        With `discard`, the copy truncates offloaded records too.
+        """
+        mark = self
+        if before > self.before:
+            mark = replace(mark, before=before, offset=offset)
+        if discard:
+            mark = replace(mark, discarded=max(before, self.discarded))
+        return mark
 
-    def overwritten(self, first: int) -> Write:
-        """Return the metadata write that records an overwrite: it hides all segments before `first`, even if
-        offloaded."""
-        return replace(self, superseded=first).advanced(DLSN(first, 0, 0)).write()
+    def overwritten(self, first: int) -> Mark:
+        """Return a copy that hides all segments before number `first`, even if they are offloaded."""
+        return replace(self, superseded=first).advanced(DLSN(first, 0, 0))
 
 
-async def load_mark(tree: RecordTree, paths: LogPaths) -> Mark:
-    """Read or create the record of a stream's truncation state. Raises `StreamNotFoundError`, `StreamMetadataError`."""
-    while True:
-        root = await tree.get(paths.root, fresh=True)
-        if root is None:
-            raise StreamNotFoundError(f"there is no stream {paths.name} in {paths.namespace}")
-        path = paths.truncation(root.write_id)
-        node = await tree.get(path, fresh=True)
-        if node is not None:
-            return _mark(path, node)
-        layout = await tree.get(paths.version)
-        if layout is None:
-            raise StreamNotFoundError(f"there is no stream {paths.name} in {paths.namespace}")
-        check_layout(layout.data, paths)
-        if (again := await tree.get(paths.root)) is None or again.write_id != root.write_id:
-            continue  # the layout may be a later stream's, and must not bring this one's record back
-        await tree.make(parent_of(path))
-        try:
-            await tree.commit((Check(paths.version, layout.version), Create(path)))
-        except (RecordExists, RecordChanged, NoSuchRecord):
-            continue  # another client was faster
+def store_mark(tx: TreeTransaction, mark: Mark) -> None:
+    """Write a changed copy of a mark. The commit fails if another client has written the mark since it was read."""
+    tx.include(Write(mark.path, _encode(mark), mark.version))
+
+
+def require_unchanged(tx: TreeTransaction, mark: Mark) -> None:
+    """Make the commit fail if another client has written the mark since it was read."""
+    tx.include(Check(mark.path, mark.version))
+
+
+async def require_incarnation(tx: TreeTransaction, paths: LogPaths, mark_path: str) -> None:
+    """Tie a transaction to the stream that has this truncation mark, whatever changes the mark undergoes.
+
+    Raises `StreamNotFoundError` once that stream is gone, and `StreamMetadataError` while it is being renamed.
+    """
+    if await tx.peek(mark_path) is None:
+        version = await tx.peek(paths.version)
+        if version is not None:
+            check_layout(version.data, paths)
+        raise paths.not_found()
+    tx.include(Check(mark_path))
 
 
 async def read_mark(tree: RecordTree, paths: LogPaths) -> Mark | None:
-    """Read a stream's truncation state; None if none is stored. Raises `StreamNotFoundError`, `StreamMetadataError`."""
+    """Read a stream's truncation mark, or None if it has none. Raises `StreamNotFoundError`, `StreamMetadataError`."""
     root = await tree.get(paths.root)
     if root is None:
-        raise StreamNotFoundError(f"there is no stream {paths.name} in {paths.namespace}")
+        raise paths.not_found()
     path = paths.truncation(root.write_id)
     node = await tree.get(path, fresh=True)
-    return None if node is None else _mark(path, node)
+    return None if node is None else _decode(path, node)
+
+
+async def load_mark(tree: RecordTree, paths: LogPaths) -> Mark:
+    """Read a stream's truncation mark, after creating it if needed. Raises the errors of `read_mark`."""
+
+    async def read_or_create(tx: TreeTransaction) -> Mark | None:
+        root = await tx.peek(paths.root)
+        if root is None:
+            raise paths.not_found()
+        path = paths.truncation(root.write_id)
+        node = await tx.peek(path)
+        if node is not None:
+            return _decode(path, node)
+
+        version = await tx.get(paths.version)
+        if version is None:
+            raise paths.not_found()
+        check_layout(version.data, paths)
+        root_now = await tree.get(paths.root)
+        if root_now is None or root_now.write_id != root.write_id:  # a deleted stream's mark must not come back
+            raise Conflict(f"stream {paths.name} was deleted")
+        tx.make(path)
+        return None
+
+    mark = await transact(tree, read_or_create)
+    if mark is None:  # it was created just now
+        mark = await read_mark(tree, paths)
+    if mark is None:
+        raise paths.not_found()
+    return mark
+
+
+async def create_marks(tx: TreeTransaction, streams: Sequence[LogPaths]) -> None:
+    """Create the missing truncation marks of many streams, skipping those that are gone or being renamed."""
+    wanted = []
+    for paths in streams:
+        wanted += [paths.root, paths.version, layout.TRUNCATION_MARKS.below(paths.namespace)]
+    await tx.prefetch(wanted)
+    for paths in streams:
+        root = await tx.peek(paths.root)
+        version = await tx.peek(paths.version)
+        if root is None or version is None or version.data != LAYOUT_VERSION:
+            continue
+        await tx.get(paths.version)
+        tx.make(paths.truncation(root.write_id))
 
 
 class _Stored(NamedTuple):
@@ -124,6 +164,7 @@ class _Stored(NamedTuple):
     discarded: str | None = None
     deleted: str | None = None
     deleted_tag: int | None = None
+    """Tells the newest deleted segment from others that had its number (spec streams §5.6)."""
     seen: Sightings | None = None
     seen_dirty: Sightings | None = None
     offset: int | None = None
@@ -134,25 +175,44 @@ _FORMAT = RecordFormat(_Stored, "truncation mark", Style.SORTED, StreamMetadataE
 
 
 def _encode(mark: Mark) -> bytes:
-    discarded, deleted = (stored_text(each) if each > NOWHERE else None for each in (mark.discarded, mark.deleted))
-    before, superseded = stored_text(mark.before), mark.superseded or None
-    seen = mark.seen or None, mark.seen_dirty or None
-    return _FORMAT.encode(
-        _Stored(before, superseded, discarded, deleted, mark.deleted.tag, *seen, mark.offset, mark.receipt)
+    """Encode a mark, omitting the fields that have their default."""
+    stored = _Stored(
+        before=stored_text(mark.before),
+        superseded=mark.superseded or None,
+        discarded=_encode_position(mark.discarded),
+        deleted=_encode_position(mark.deleted),
+        deleted_tag=mark.deleted.tag,
+        seen=mark.seen or None,
+        seen_dirty=mark.seen_dirty or None,
+        offset=mark.offset,
+        receipt=mark.receipt,
     )
+    return _FORMAT.encode(stored)
 
 
-def _position(text: str | None, tag: int | None = None) -> DLSN:
-    return (NOWHERE if text is None else DLSN.parse(text)).tagged(tag)
-
-
-def _mark(path: str, node: Node) -> Mark:
+def _decode(path: str, node: Node) -> Mark:
+    """Decode a mark. An empty record is that of a stream that was never truncated."""
     if not node.data:
         return Mark(path, NOWHERE, node.version)
-    with _FORMAT.decoding(node.data, path) as found:
-        before, discarded = _position(found.before), _position(found.discarded)
-        deleted = _position(found.deleted, found.deleted_tag)
-        seen = found.seen or (), found.seen_dirty or ()
+    with _FORMAT.decoding(node.data, path) as stored:
         return Mark(
-            path, before, node.version, found.superseded or 0, discarded, deleted, *seen, found.offset, found.receipt
+            path,
+            before=_decode_position(stored.before),
+            version=node.version,
+            superseded=stored.superseded or 0,
+            discarded=_decode_position(stored.discarded),
+            deleted=_decode_position(stored.deleted, stored.deleted_tag),
+            seen=stored.seen or (),
+            seen_dirty=stored.seen_dirty or (),
+            offset=stored.offset,
+            receipt=stored.receipt,
         )
+
+
+def _encode_position(position: DLSN) -> str | None:
+    return stored_text(position) if position > NOWHERE else None
+
+
+def _decode_position(text: str | None, tag: int | None = None) -> DLSN:
+    position = NOWHERE if text is None else DLSN.parse(text)
+    return position.tagged(tag)

@@ -27,7 +27,14 @@ from ...client.writer import LedgerWriter
 from ...errors import BKError, RecordRefused, Unsupported
 from ...runtime.concurrency import gather_bounded
 from ..catalog import paging
-from ..catalog.compaction_ledgers import DRAFT, REPLACED, Leftover, Leftovers, list_leftovers
+from ..catalog.compaction_ledgers import (
+    DRAFT,
+    REPLACED,
+    CompactionLedgers,
+    Overtaken,
+    TrackingRecord,
+    list_tracking_records,
+)
 from ..catalog.streams import LogRecords
 from ..clock import Reading
 from ..context import NamespaceContext
@@ -48,7 +55,7 @@ from ..settings import policy_of
 from .choice import Choice
 from .marking import Superseded, groups
 from .merging import merge
-from .publication import UNPUBLISHED, Overtaken, Publication
+from .publication import UNPUBLISHED, Publication
 from .source import Pause, Source
 from .writing import SurvivorWriter
 
@@ -116,7 +123,7 @@ class Compactor:
         self._memory = memory
         self._pause = pause
         self._settings = context.settings(self._paths.name)
-        self._truncation = Truncation(context.tree, self._paths, context.ledgers, records.life)
+        self._truncation = Truncation(context.tree, self._paths, context.ledgers, records.incarnation)
         self._result = Compacted()
         self._clock = Reading(0, 0, False)
         self._started = self._kept_alive = context.runtime.now()
@@ -141,7 +148,7 @@ class Compactor:
         """Compact and merge the stream if that is due, and delete the ledgers that are no longer needed."""
         context, rule = self._context, await self._settings.merge_rule(policy)
         grace = policy.grace if policy is not None else None if rule is None else rule.policy.grace
-        leftovers = await list_leftovers(context.tree, self._paths)
+        leftovers = await list_tracking_records(context.tree, self._paths)
         if grace is None and not leftovers:
             return self._result
         if await context.client.context.driver.gc_suspended():  # the restored policy and leftovers may be outdated
@@ -159,7 +166,9 @@ class Compactor:
             if wait > 0 and not force:
                 self._due(wait)
             elif await self._rewrite(policy, rule, grace, force):
-                waiting = await self._collect(await list_leftovers(context.tree, self._paths), grace, orphan_grace)
+                waiting = await self._collect(
+                    await list_tracking_records(context.tree, self._paths), grace, orphan_grace
+                )
         self._due(waiting)
         return self._result
 
@@ -175,14 +184,14 @@ class Compactor:
             await self._merge_if_due(rule, grace, self._cleaned_bytes * BUDGET_SHARE)
         return True
 
-    async def _collect(self, records: Sequence[Leftover], grace: float | None, orphan_grace: float) -> float:
+    async def _collect(self, records: Sequence[TrackingRecord], grace: float | None, orphan_grace: float) -> float:
         """Delete compaction's leftover ledgers whose grace period is over. Return the seconds until more are due."""
         if not records:
             return math.inf
         segments = await self._history.segments()  # also proves that the records are not a later stream's
         if grace is not None and self._in_force is not None and not await self._in_force():
             return 0.0
-        leftovers, waiting = Leftovers(self._context.tree, self._paths, self._context.ledgers), math.inf
+        leftovers, waiting = CompactionLedgers(self._context.tree, self._paths, self._context.ledgers), math.inf
         for record in records:
             if record.kind == DRAFT:
                 left = await leftovers.draft_seconds_left(record, segments, self._earliest_ms(), orphan_grace)
@@ -199,7 +208,7 @@ class Compactor:
 
     async def _prune_aborted(self, segments: Sequence[SegmentMetadata]) -> None:
         """Delete the index of the aborted records that no ledger has any more, not even a replaced one."""
-        leftovers = await list_leftovers(self._context.tree, self._paths)
+        leftovers = await list_tracking_records(self._context.tree, self._paths)
         oldest = min((each.time for each in leftovers if each.kind == REPLACED), default=math.inf)
         for last in [*takewhile(lambda each: each.cleaned and each.cleaned.time_ms < oldest, retained(segments))][-1:]:
             await self._history.decisions.index.prune(stamp(last, last.sequence_id + last.records))

@@ -16,19 +16,20 @@ from dataclasses import replace
 from itertools import chain
 
 from ...client.writer import LedgerWriter
-from ...errors import BookKeeperError, RecordChanged, RecordRefused, StreamConflictError
-from ...metadata.tree import Check, Delete, Operation, RecordTree, Write
+from ...errors import BookKeeperError, RecordTooLarge, StreamConflictError
+from ...metadata.transactions import TreeTransaction, transact
+from ...metadata.tree import RecordTree
 from ..catalog import paging
-from ..catalog.compaction_ledgers import Leftovers
+from ..catalog.compaction_ledgers import CompactionLedgers, Overtaken
 from ..catalog.intents import RecordedLedgers
+from ..catalog.rewriting import replace_with_compacted
 from ..catalog.streams import LogRecords
-from ..catalog.truncation_mark import Mark, load_mark
+from ..catalog.truncation_mark import Mark, load_mark, require_incarnation
 from ..formats.label import Kind, Label, LedgerLabel, StreamLabel
 from ..formats.segment import SegmentMetadata
 from ..formats.truncation import marked
 from ..ledgers import StreamLedgers
 from ..reading.segment_list import retained
-from ..retention.truncation import MAX_ATTEMPTS
 from ..segments.listing import CODEC, SegmentList
 
 UNPUBLISHED = -1
@@ -38,10 +39,6 @@ MAX_EMPTIED_RUNS = 1000
 """The most runs of emptied segments in one label. Earlier labels have the older ones."""
 
 Named = Mapping[str, list[SegmentMetadata]]
-
-
-class Overtaken(StreamConflictError):
-    """The stream has changed since a compaction was planned."""
 
 
 class Publication:
@@ -60,11 +57,11 @@ class Publication:
         """Prepare to commit compacted segments. `latest_ms` returns an upper bound of the current time."""
         self._tree = tree
         self._paths = records.paths
-        self._exists = Check(records.paths.truncation(records.life))
+        self._mark_path = records.paths.truncation(records.incarnation)
         self._description = description
         self._ledgers = ledgers
         self._latest_ms = latest_ms
-        self._leftovers = Leftovers(tree, self._paths, ledgers)
+        self._tracked = CompactionLedgers(tree, self._paths, ledgers)
         self._list = SegmentList(tree, self._paths, CODEC)
         self._expected = {each.number: each for each in planned}
         self._drafts: dict[int, SegmentMetadata] = {}
@@ -78,19 +75,26 @@ class Publication:
         adjoins = self._emptied and self._emptied[-1][1] + 1 == segment.number
         self._emptied.append((self._emptied.pop()[0] if adjoins else segment.number, segment.last_number))
 
-    async def _guard(self) -> Check:
-        if (guard := await self._leftovers.guard(self._exists)) is None:
-            raise Overtaken("it is being deleted")
-        return guard
+    async def _allow(self, tx: TreeTransaction) -> None:
+        """Tie a transaction to this stream. Raises `Overtaken` if it is being deleted, or `StreamNotFoundError`."""
+        await tx.prefetch([self._mark_path, self._paths.compaction])
+        await require_incarnation(tx, self._paths, self._mark_path)
+        await self._tracked.allow_compaction(tx)
 
     async def create_ledger(self, source: SegmentMetadata) -> LedgerWriter:
         """Create the ledger for the records of a segment that compaction keeps. Raises `Overtaken`, `RecordRefused`."""
-        guard, recorded = await self._guard(), RecordedLedgers(self._tree, self._paths, self._ledgers)
+        await transact(self._tree, self._allow)
+        recorded = RecordedLedgers(self._tree, self._paths, self._ledgers)
         ledger = await recorded.create()
         self._drafts[ledger.id] = source
-        draft = self._leftovers.draft(ledger.id, source, self._latest_ms())
+        now_ms = self._latest_ms()
+
+        async def register(tx: TreeTransaction) -> None:
+            await self._allow(tx)
+            self._tracked.add_draft(tx, ledger.id, source, now_ms, recorded.link(ledger.id))
+
         try:
-            await self._tree.commit([self._exists, guard, recorded.link(ledger.id), draft])
+            await transact(self._tree, register)
         except BaseException:
             with suppress(BookKeeperError):  # its intent or draft record stays
                 await recorded.close(ledger)
@@ -111,16 +115,15 @@ class Publication:
 
     async def keep_alive(self) -> None:
         """Store a heartbeat for each ledger that this compaction has not yet committed, so that cleanup keeps it.
-        Raises `RecordRefused` if another client has already discarded such a ledger as abandoned."""
+        Raises `Overtaken` if another client has already discarded such a ledger as abandoned."""
         for ledger_id, source in self._drafts.items():
-            draft = self._leftovers.draft(ledger_id, source, self._latest_ms())
-            await self._tree.commit([Write(draft.path, draft.data)])
+            await self._tracked.keep_alive(ledger_id, source, self._latest_ms())
 
     async def give_up(self) -> None:
         """Delete the ledgers that this compaction wrote but did not commit. On failure, a later compaction does so."""
         with suppress(BookKeeperError):
             while self._drafts:
-                await self._leftovers.discard(self._drafts.popitem()[0])
+                await self._tracked.discard(self._drafts.popitem()[0])
 
     async def current(self) -> tuple[Mark, Named]:
         """Read the stream's current truncation position and its segments, grouped by metadata node. Raises `Overtaken`
@@ -131,7 +134,7 @@ class Publication:
         found = {each.number: each for each in listed if each.number in self._expected}
         if found:  # the older ones are truncated, so nothing depends on them
             self._expected = {number: each for number, each in self._expected.items() if number >= listed[0].number}
-        if mark.path != self._exists.path or found != self._expected:
+        if mark.path != self._mark_path or found != self._expected:
             raise Overtaken("it was truncated, or compacted by another client")
         return mark, named
 
@@ -140,33 +143,45 @@ class Publication:
     ) -> bool:
         """Replace segments' metadata with their rewritten versions, in one metadata transaction if they fit. `check` is
         awaited before each transaction, and may raise to prevent it. Return False if all were truncated instead."""
-        for _ in range(MAX_ATTEMPTS):
-            guard, (mark, named) = await self._guard(), await self.current()
-            if not (segments := [each for each in segments if each.number in self._expected]):
-                return False
+
+        async def replace_segments(tx: TreeTransaction) -> list[SegmentMetadata]:
+            await self._tracked.allow_compaction(tx)
+            mark, named = await self.current()
+            retained_segments = [each for each in segments if each.number in self._expected]
+            if not retained_segments:
+                tx.discard()
+                return []
             await check()
             now_ms = self._latest_ms()
-            new = {each.number: _dated(each, now_ms) for each in segments}
-            changes = [guard, mark.write(), *self._pages(named, new), *self._moves(segments, now_ms, grace)]
-            if (half := len(segments) // 2) and not self._tree.limits.fits(changes):
-                await self.publish(segments[:half], grace, check)
-                return await self.publish(segments[half:], grace, check)
-            try:
-                await self._tree.commit(changes)
-            except RecordRefused as error:
-                if isinstance(error, RecordChanged) or error.path.startswith(self._paths.segments):
-                    continue  # the mark has changed, or a writer has moved the records into a page
-                raise
-            for each in new.values():
-                for old in self._replaced_by(each):
-                    del self._expected[old.number]
-                self._expected[each.number] = each
-            self._drafts = {key: source for key, source in self._drafts.items() if source.number not in new}
-            return True
-        raise Overtaken("it has too many concurrent truncations")
+            new = [_dated(each, now_ms) for each in retained_segments]
+            self._store_pages(tx, mark, named, new)
+            await self._track_ledgers(tx, new, now_ms, grace)
+            return new
 
-    def _pages(self, named: Named, new: Mapping[int, SegmentMetadata]) -> list[Operation]:
-        """Return the operations that store compacted segments' metadata, with many segments per node (a page)."""
+        try:
+            published = await transact(self._tree, replace_segments)
+        except RecordTooLarge:
+            half = len(segments) // 2
+            if not half:
+                raise
+            await self.publish(segments[:half], grace, check)
+            return await self.publish(segments[half:], grace, check)
+        except Overtaken:
+            raise
+        except StreamConflictError as error:
+            raise Overtaken("it has too many concurrent truncations") from error
+
+        for each in published:
+            for old in self._replaced_by(each):
+                del self._expected[old.number]
+            self._expected[each.number] = each
+        numbers = {each.number for each in published}
+        self._drafts = {key: source for key, source in self._drafts.items() if source.number not in numbers}
+        return bool(published)
+
+    def _store_pages(self, tx: TreeTransaction, mark: Mark, named: Named, segments: Sequence[SegmentMetadata]) -> None:
+        """Store compacted segments' metadata, with many segments per record (a page)."""
+        new = {each.number: each for each in segments}
         first, last = min(new), new[max(new)].last_number
         old = {
             name: some
@@ -175,7 +190,7 @@ class Publication:
         }
         absorbed = {part.number for each in new.values() for part in self._replaced_by(each)[1:]}
         kept = [new.get(each.number, each) for each in chain.from_iterable(old.values()) if each.number not in absorbed]
-        return [*(Delete(self._paths.segment(name)) for name in old), *paging.create_pages(self._paths, kept)]
+        replace_with_compacted(tx, self._paths, mark, old, kept)
 
     def _replaced_by(self, segment: SegmentMetadata) -> list[SegmentMetadata]:
         parts = [self._expected[segment.number]]
@@ -183,14 +198,16 @@ class Publication:
             parts.append(self._expected[parts[-1].last_number + 1])
         return parts
 
-    def _moves(self, segments: Sequence[SegmentMetadata], now_ms: int, grace: float) -> list[Operation]:
-        """Return the metadata operations that mark compacted ledgers as in use and schedule the originals' deletion."""
+    async def _track_ledgers(
+        self, tx: TreeTransaction, segments: Sequence[SegmentMetadata], now_ms: int, grace: float
+    ) -> None:
+        """Record that the segments' new ledgers are in use, and schedule the deletion of their old ones."""
         moved = [each for each in segments if each.survivors != self._expected[each.number].survivors]
-        used = (each.stored_ledger_id for each in moved if each.stored_ledger_id is not None)
-        changes: list[Operation] = [Delete(self._leftovers.draft_path(each)) for each in used]
-        if old := [part for each in moved for part in self._replaced_by(each) if part.stored_ledger_id is not None]:
-            changes.append(self._leftovers.replaced(old, now_ms, grace))
-        return changes
+        new_ids = [each.stored_ledger_id for each in moved if each.stored_ledger_id is not None]
+        await self._tracked.commit_drafts(tx, new_ids)
+        old = [part for each in moved for part in self._replaced_by(each) if part.stored_ledger_id is not None]
+        if old:
+            self._tracked.add_replaced(tx, old, now_ms, grace)
 
 
 def _has_room(page: Sequence[SegmentMetadata]) -> bool:

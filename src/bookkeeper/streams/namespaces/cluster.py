@@ -10,15 +10,15 @@ A namespace created by Java or by an earlier release has no such record, so its 
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 
 from ...client.client import BookKeeper
 from ...client.store import ClientStore
-from ...errors import BookKeeperError, ConfigurationError, RecordExists
+from ...errors import BookKeeperError, ConfigurationError
 from ...metadata import open_driver
 from ...metadata.tree import RecordTree
 from ...metadata.uri import parse_service_uri
-from ..catalog.namespaces import CLUSTER
+from ..catalog import layout
+from ..catalog.namespaces import record_cluster
 from ..formats.binding import Binding
 
 PROBE_SECONDS = 10.0
@@ -28,7 +28,7 @@ async def check_cluster(client: BookKeeper, tree: RecordTree, path: str, binding
     """Raise `ConfigurationError` unless the client is connected to the cluster that the namespace at `path` belongs to.
     With `record`, also store the cluster's instance id in the namespace if none is stored yet."""
     actual = await client.context.driver.instance_id()
-    node = await tree.get(f"{path}/{CLUSTER}", fresh=True)
+    node = await tree.get(layout.CLUSTER.below(path), fresh=True)
     expected = node.data.decode(errors="replace") if node else await _bound_id(client, tree, binding, actual)
     if expected != actual:
         raise ConfigurationError(
@@ -37,8 +37,7 @@ async def check_cluster(client: BookKeeper, tree: RecordTree, path: str, binding
             "namespace's cluster, or use a new namespace if that cluster was reinitialised"
         )
     if record and node is None and actual is not None:
-        with suppress(RecordExists):
-            await tree.create(f"{path}/{CLUSTER}", actual.encode())
+        await record_cluster(tree, path, actual)
 
 
 async def current_uri(metadata: ClientStore, store_uri: str, path: str, binding: Binding) -> str:
@@ -49,7 +48,7 @@ async def current_uri(metadata: ClientStore, store_uri: str, path: str, binding:
     """
     given, bound = parse_service_uri(store_uri), parse_service_uri(binding.service_uri)
     if given.scheme == bound.scheme == "etcd" and not set(given.hosts) <= set(bound.hosts):
-        recorded = await metadata.tree.get(f"{path}/{CLUSTER}", fresh=True)
+        recorded = await metadata.tree.get(layout.CLUSTER.below(path), fresh=True)
         if recorded is not None and recorded.data.decode(errors="replace") == await metadata.instance_id():
             return store_uri
     return binding.service_uri

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from ...metadata.tree import Node, RecordTree
 from ...runtime.concurrency import AT_ONCE, concurrently
-from ..catalog.paths import IDENTIFIER, KAFKA
+from ..catalog import layout
 from ..formats.binding import HEAD
 
 _CLUSTER_NODE = re.compile(r"L?\d+|ID-.*|idgen.*|available|cookies|underreplication")
@@ -40,8 +40,8 @@ async def find_namespaces(tree: RecordTree) -> list[str]:
 
 def _is_private(path: str) -> bool:
     """Return whether a record belongs to a stream, a namespace or the cluster. Some roles may not read those."""
-    return path.rpartition("/")[2] in (IDENTIFIER, KAFKA, ".profiles") or path == "/.restore"
+    return path.rpartition("/")[2] in (layout.STREAM_ROOT, layout.KAFKA.name, ".profiles") or path == "/.restore"
 
 
 def is_stream_root(path: str) -> bool:
-    return path.endswith(f"/{IDENTIFIER}")
+    return path.endswith(f"/{layout.STREAM_ROOT}")

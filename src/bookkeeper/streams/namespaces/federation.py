@@ -11,11 +11,12 @@ from contextlib import aclosing
 
 from ...errors import StreamMetadataError
 from ...metadata.tree import RecordTree
+from ..catalog import layout
 from ..catalog.naming import stream_name
 from ..catalog.paths import LogPaths
 from ..catalog.streams import Logs
 
-PARTS = ".subnamespaces"
+PARTS = layout.SUBNAMESPACES.name
 
 
 class Federation:

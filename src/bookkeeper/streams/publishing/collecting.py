@@ -9,15 +9,15 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import compress
-from urllib.parse import unquote
 
-from ...errors import NoSuchRecord, RecordChanged, RecordNotEmpty, StreamConflictError, StreamNotFoundError
-from ...metadata.tree import Delete
+from ...errors import StreamNotFoundError
 from ...runtime.concurrency import AT_ONCE, gather_bounded
-from ..catalog.staging import MAX_ATTEMPTS, PART, SINKS, STAGING, Run, RunState, load_run, sink_path
+from ..catalog import staging
+from ..catalog.records import child_names
+from ..catalog.sinks import sink_names, sink_path
+from ..catalog.staging import PART, STAGING, Run, RunState, load_run
 from ..context import NamespaceContext
 from ..errors import StagingLostError
 from ..formats.sink_marker import Marker, State
@@ -62,8 +62,7 @@ class Collector:
         """Finish every sink's interrupted commit, delete the sinks' unused ledgers, and return what was done. Raises
         `NotOwnerError` if a writer has locked a stream that such a commit must append to."""
         await self._gate.enter()
-        listing = await self._tree.children(f"{self._namespace}/{SINKS}", fresh=True)
-        sinks = [*map(unquote, listing.names if listing else ())]
+        sinks = await sink_names(self._tree, self._namespace)
         missing: StreamNotFoundError | None = None
         for sink in compress(sinks, await gather_bounded(self._has_runs, sinks, AT_ONCE)):
             try:
@@ -97,15 +96,15 @@ class Collector:
 
     async def end_run(self, sink: str, path: str) -> None:
         """Abandon a sink's staged write unless it was committed, and delete its uncommitted ledgers. Idempotent."""
-        for _ in range(MAX_ATTEMPTS):
-            try:
-                run = await load_run(self._tree, path)
-            except StagingLostError:
-                return None  # another client has deleted it
+        if await staging.abandon_run(self._tree, path):
+            self._given_up.append(path)
+        try:
+            run = await load_run(self._tree, path)
+        except StagingLostError:
+            return  # another client has deleted it
+        if run.state is not RunState.OPEN:  # otherwise a job has begun it again
             marker, _ = await self._publisher.load(sink)
-            if run.state is not RunState.OPEN or await self._sweep(run):
-                return await self._clean_unless_publishing(run, marker)
-        raise StreamConflictError(f"run {path} has too many concurrent changes; try again")
+            await self._clean_unless_publishing(run, marker)
 
     async def _clean_unless_publishing(self, run: Run, marker: Marker | None) -> None:
         """Delete the unused ledgers and metadata of a sink's ended write (`run`), unless its commit is still in
@@ -126,32 +125,26 @@ class Collector:
         if self._lost_after_ms <= 0:
             return True
         if (now := await self._clock.bounds()).is_future(run.time):
-            with suppress(RecordChanged, NoSuchRecord):
-                await self._tree.commit([replace(run, time=now.latest).becoming(RunState.OPEN)])
+            await staging.reset_heartbeat(self._tree, run, now.latest)
         return now.earliest - run.time > self._lost_after_ms
 
     async def _sweep(self, run: Run) -> bool:
         """Mark a staged write as abandoned, to allow its cleanup. Return False if it was changed concurrently."""
-        try:
-            await self._tree.commit((run.becoming(RunState.SWEPT),))
-        except (RecordChanged, NoSuchRecord):
-            return False
-        self._given_up.append(run.path)
-        return True
+        is_abandoned = await staging.abandon_run(self._tree, run.path, expected=run.version)
+        if is_abandoned:
+            self._given_up.append(run.path)
+        return is_abandoned
 
     async def _clean(self, run: str) -> None:
         """Delete the metadata of a committed or abandoned staged write, and its ledgers that never became segments."""
-        listing = await self._tree.children(run, fresh=True)
-        for name in () if listing is None else listing.names:
-            token = None if name.startswith(PART) else await self._tree.get(f"{run}/{name}")
-            if token is not None and await self._delete_ledger(int(name), marked_with(token.data)):
-                self._ledgers.append(int(name))
-                log.info("deleted ledger %d, which was not published", int(name))
-            try:
-                await self._tree.commit((Delete(f"{run}/{name}"),))
-            except NoSuchRecord:
+        for name in await child_names(self._tree, run, fresh=True):
+            if name.startswith(PART):
+                await staging.delete_part(self._tree, run, name)
                 continue
-        try:
-            await self._tree.delete(run)
-        except (NoSuchRecord, RecordNotEmpty):
-            return
+            ledger_id = int(name)
+            token = await self._tree.get(staging.token_path(run, ledger_id))
+            if token is not None and await self._delete_ledger(ledger_id, marked_with(token.data)):
+                self._ledgers.append(ledger_id)
+                log.info("deleted ledger %d, which was not published", ledger_id)
+            await staging.delete_token(self._tree, run, ledger_id)
+        await staging.delete_run(self._tree, run)

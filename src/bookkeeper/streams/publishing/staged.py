@@ -16,10 +16,10 @@ from types import TracebackType
 from typing import Self
 
 from ...client.writer import LedgerAdvWriter
-from ...errors import BKError, IncorrectParameterError, LedgerExistError, NoSuchRecord
+from ...errors import BKError, IncorrectParameterError, LedgerExistError
 from ...metadata.tree import RecordTree
 from ...runtime.api import Runtime
-from ..catalog.staging import add_token, beat, open_run, token_path
+from ..catalog.staging import add_token, beat, delete_token, open_run
 from ..clock import ClusterClock
 from ..errors import (
     CorruptEntryError,
@@ -71,18 +71,15 @@ class Staging:
         mark = ledgers.staging_mark
         while True:  # ends at the first id that no client has chosen for itself
             ledger_id = await ledgers.reserve_id()
-            token = token_path(self.path, ledger_id)
             await add_token(self._tree, self.path, ledger_id, mark)
             with contextlib.suppress(LedgerExistError):
                 ledger = await ledgers.create_as(ledger_id)
                 break
-            with contextlib.suppress(NoSuchRecord):  # collectors of earlier releases ignore the mark
-                await self._tree.delete(token)
+            await delete_token(self._tree, self.path, ledger_id)
 
         async def give_up() -> None:
             await ledgers.delete(ledger_id, marked_with(mark))
-            with contextlib.suppress(NoSuchRecord):
-                await self._tree.delete(token)
+            await delete_token(self._tree, self.path, ledger_id)
 
         codec = None if self._codec is None else partial(self._codec, stream)
         segment = StagedSegment(ledger, policy or WritePolicy(), give_up, codec)

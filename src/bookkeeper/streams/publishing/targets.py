@@ -11,14 +11,12 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from urllib.parse import unquote
 
 from ...errors import StreamMetadataError
-from ...metadata.transactions import TreeTransaction, transact
-from ...metadata.tree import Node, RecordTree
-from ..catalog.staging import SINKS, sink_path
+from ...metadata.tree import Node
+from ..catalog.sinks import sink_path, sink_records, update_marker
 from ..context import NamespaceContext
-from ..formats.sink_marker import Marker, decode_marker, encode_marker
+from ..formats.sink_marker import Marker, decode_marker
 
 MAX_BYTES = 2000
 """The limit on a marker's targets, which every batch writes again."""
@@ -40,27 +38,19 @@ def extended(marker: Marker | None, names: Iterable[str]) -> tuple[str, ...] | N
     return tuple(sorted(targets))
 
 
-async def sink_records(tree: RecordTree, namespace: str) -> dict[str, Node]:
-    """Read the record of every sink, by name."""
-    listing = await tree.children(directory := f"{namespace}/{SINKS}", fresh=True)
-    names = listing.names if listing else ()
-    nodes = await tree.get_many([f"{directory}/{name}" for name in names])
-    return {unquote(name): node for name, node in zip(names, nodes, strict=True) if node is not None}
-
-
 async def follow_rename(context: NamespaceContext, old: str, new: str) -> None:
     """Add a stream's new name to its sinks' targets. Call this before the rename, while holding the stream's lock."""
 
-    def extend(path: str, node: Node | None) -> bytes | None:
+    def with_new_name(path: str, node: Node | None) -> Marker | None:
+        if node is None or not node.data:
+            return None
         with suppress(StreamMetadataError):  # maintenance keeps an unreadable marker
-            if node and node.data and covers((marker := decode_marker(node.data, path)).targets or (), old):
-                return encode_marker(replace(marker, targets=extended(marker, [new])))
+            marker = decode_marker(node.data, path)
+            if covers(marker.targets or (), old):
+                return replace(marker, targets=extended(marker, [new]))
         return None
 
-    async def update(path: str, tx: TreeTransaction) -> None:
-        if (data := extend(path, await tx.get(path))) is not None:
-            tx.put(path, data)
-
-    for sink, found in (await sink_records(context.tree, context.path)).items():
-        if extend(path := sink_path(context.path, sink), found) is not None:
-            await transact(context.tree, partial(update, path))
+    for sink, node in (await sink_records(context.tree, context.path)).items():
+        path = sink_path(context.path, sink)
+        if with_new_name(path, node) is not None:
+            await update_marker(context.tree, path, partial(with_new_name, path))

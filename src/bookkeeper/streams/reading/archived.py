@@ -10,9 +10,9 @@ from ...errors import BKError, NoSuchLedgerOnMetadataError
 from ...runtime.api import Runtime
 from ..archive import ArchiveError, find_txid, read_entries
 from ..archive.contents import Contents
+from ..catalog.offloads import Offloaded
 from ..dlsn import DLSN
 from ..formats.segment import SegmentMetadata
-from ..retention.offloaded import Offloaded
 from ..segments.store import SegmentStore
 from .original import Original, Originals, OriginalSegment, Select, last_selected
 

@@ -9,13 +9,14 @@ from functools import cached_property
 
 from ...errors import BKError, NoSuchLedgerError, NoSuchLedgerOnMetadataError
 from ...runtime.api import Runtime
+from ..catalog.offloads import Offloaded
 from ..catalog.paths import LogPaths
 from ..catalog.truncation_mark import Mark, read_mark
 from ..context import NamespaceContext
 from ..dlsn import DLSN
 from ..errors import lost_segment
 from ..formats.segment import SegmentMetadata, Truncation
-from ..retention.offloaded import Offloaded, OffloadIndex, with_copies
+from ..retention.offloaded import OffloadIndex, with_copies
 from ..rows.schema import StreamSchema
 from ..segments.store import SegmentStore
 from ..segments.tags import first_unseen, has_issuer

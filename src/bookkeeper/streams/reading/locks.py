@@ -5,34 +5,26 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from ...errors import IncorrectParameterError, NoSuchRecord
-from ...metadata.tree import RecordTree
+from ...errors import IncorrectParameterError
 from ...runtime.shielding import shielded
 from ..catalog.locks import LogLock
+from ..catalog.subscribers import StoredSubscribers
 from ..dlsn import DLSN
-from .subscriptions import Subscriptions
 
 
 class ReaderLocks:
     """The locks that a stream reader holds until it closes. A lost lock is detected when the next batch is read."""
 
-    def __init__(self, subscriptions: Subscriptions, subscriber: str | None) -> None:
+    def __init__(self, subscribers: StoredSubscribers, subscriber: str | None) -> None:
         self._locks: list[LogLock] = []
-        self._subscriptions = subscriptions
+        self._subscribers = subscribers
         self._subscriber = subscriber
         self._committing = asyncio.Lock()
 
-    async def take(self, tree: RecordTree, directory: str, lock: Callable[[], LogLock], timeout: float | None) -> None:
+    async def take(self, lock: LogLock, timeout: float | None) -> None:
         """Acquire a lock for the reader. Raises `NotOwnerError` on timeout, and `LockError` if the session ends."""
-        while True:
-            await tree.make(directory)
-            taken = lock()
-            try:
-                await taken.acquire(timeout)
-            except NoSuchRecord:
-                continue  # its subscriber was deleted just now
-            self._locks.append(taken)
-            return
+        await lock.create_and_acquire(timeout)
+        self._locks.append(lock)
 
     def validate_with(self, validate: Callable[[], Awaitable[None]]) -> None:
         """Set a callback that must succeed before a lock that was reacquired after a lost session counts as held."""
@@ -49,7 +41,7 @@ class ReaderLocks:
         if self._subscriber is None:
             raise IncorrectParameterError("the reader has no subscriber: pass one to open_reader")
         async with self._committing:
-            await self._subscriptions._store(
+            await self._subscribers.store(
                 self._subscriber, position, forward_only=forward_only, lock=self._locks[-1], min_txid=min_txid
             )
 

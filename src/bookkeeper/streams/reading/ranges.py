@@ -15,10 +15,10 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from ...metadata.ledger_metadata import LedgerMetadata
+from ..catalog.offloads import Offloaded
 from ..dlsn import DLSN, position_text
 from ..formats.first_entry import legacy_tag, verifiable, with_own_ledger
 from ..formats.segment import SegmentMetadata, Survivors
-from ..retention.offloaded import Offloaded
 from ..segments.tags import is_from_other_history, ledger_ids
 from .segment_list import first_retained
 

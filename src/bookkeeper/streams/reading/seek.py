@@ -23,12 +23,13 @@ from ...errors import (
 )
 from ...runtime.concurrency import gather_bounded
 from .. import archive
+from ..catalog.offloads import Offloaded
 from ..dlsn import DLSN, UNTAGGED, position_text
 from ..errors import TruncatedError
 from ..formats.first_entry import legacy_tag, verifiable
 from ..formats.records import END_TXID
 from ..formats.segment import SegmentMetadata, Truncation
-from ..retention.offloaded import Offloaded, with_copies
+from ..retention.offloaded import with_copies
 from ..segments import windows
 from ..segments.abandoned import Abandoned
 from ..segments.store import segments_from

@@ -16,6 +16,7 @@ from ...client.reader import LedgerReader
 from ...errors import BKError, MetadataError, NoSuchLedgerError, NoSuchLedgerOnMetadataError
 from ..archive import ArchiveError
 from ..archive.contents import Contents
+from ..catalog.offloads import Offloaded
 from ..dlsn import DLSN
 from ..errors import CorruptEntryError, SegmentFormatError
 from ..formats.blocks import decode_block
@@ -23,7 +24,7 @@ from ..formats.decoding import decode_stored
 from ..formats.kinds import is_user
 from ..formats.records import END, END_TXID
 from ..formats.segment import FIRST_NUMBERED, FIRST_WITH_SEQUENCE, SegmentMetadata, Truncation
-from ..retention.offloaded import Offloaded, with_copies
+from ..retention.offloaded import with_copies
 from ..segments.store import SegmentStore
 from ..segments.windows import Focus
 from .archived import differs_from_ledger, file_contents, ledger_contents

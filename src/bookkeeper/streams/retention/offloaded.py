@@ -1,71 +1,30 @@
-"""The index of a stream's segments that were offloaded to files (spec streams §18).
+"""Reads and caches the index of a stream's offloaded segments, which `catalog.offloads` stores (spec streams §18).
 
-    <namespace>/.offload/<stream>.<life>/<18 digits>
-        {"bytes": 1048576, "entries": 64, "file_bytes": 262144, "rows": 5000, "segment": "<its record>",
-         "sequence_id": 0, "sums": "<checksums of the rows>", "uri": "s3://archive/clicks/000000000000000001-7.parquet",
-         "v": 1}
-
-Each segment has one index record, written after its file was verified, and replaced only by a repair. The record
-outlives the segment, so it holds all that a reader needs. `<life>` changes when a stream is recreated, so the new
-stream's index is empty. A truncation or an overwrite *hides* the earlier copies, whose records stay until their files
-are deleted. Java ignores names that start with a dot.
+A truncation or an overwrite *hides* the earlier copies, whose records stay until their files are deleted.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from itertools import pairwise
-from typing import NamedTuple
 
 from ...errors import (
-    NoSuchRecord,
-    RecordChanged,
-    RecordExists,
     StreamConflictError,
     StreamMetadataError,
     StreamNotFoundError,
     Unsupported,
 )
-from ...metadata.transactions import MAX_ATTEMPTS
-from ...metadata.tree import Check, Create, Delete, Operation, RecordTree
-from ...record_format import RecordFormat, Style
-from ..catalog.naming import is_reserved
-from ..catalog.paths import OFFLOAD_INDEX, LogPaths
-from ..catalog.truncation_mark import Mark, load_mark, read_mark
-from ..formats.segment import SegmentMetadata, Truncation, decode_segment, encode_segment
+from ...metadata.tree import RecordTree
+from ..catalog import offloads
+from ..catalog.offloads import Offloaded, decode_offloaded
+from ..catalog.paths import LogPaths
+from ..catalog.truncation_mark import Mark, read_mark
+from ..formats.segment import SegmentMetadata, Truncation
 from ..formats.truncation import marks
 from ..segments import windows
 from ..segments.windows import MARGIN, Focus, Window, omits_newer
-
-DELETED_AT_ONCE = 100
-
-
-@dataclass(frozen=True, slots=True)
-class Offloaded:
-    """The location and summary of an offloaded segment's file."""
-
-    segment: SegmentMetadata
-    """The metadata at the time of the offload, plus any later truncation, which applies to the file too."""
-    sequence_id: int
-    """The sequence id of the segment's first record."""
-    entries: int
-    """The number of entries in the segment's ledger."""
-    bytes: int
-    """The payload bytes of these entries."""
-    rows: int
-    """Records in the copy."""
-    uri: str
-    """The address of the file."""
-    file_bytes: int
-    sums: str
-    """Checksums of the rows, as the file's footer has them."""
-
-
-class SegmentTruncatedError(StreamConflictError):
-    """A segment was truncated while it was being offloaded, so its file is not listed."""
 
 
 class OffloadIndex:
@@ -78,7 +37,7 @@ class OffloadIndex:
         self._known: dict[int, Offloaded] = {}
         self._listed: tuple[Sequence[str], Sequence[int]] = (), ()
 
-    async def life(self) -> int:
+    async def incarnation(self) -> int:
         """Return the stream's unique id, which changes if it is deleted and recreated. Raises `StreamNotFoundError`."""
         root = await self._tree.get(self._paths.root, fresh=True)
         if root is None:
@@ -102,7 +61,7 @@ class OffloadIndex:
 
     async def numbers(self) -> Sequence[int]:
         """List the segment numbers in the index in ascending order, including those of hidden copies."""
-        directory = self._paths.offload(await self.life())
+        directory = self._paths.offload(await self.incarnation())
         if directory != self._directory:
             self._directory, self._known = directory, {}
         listing = await self._tree.children(directory, fresh=True)
@@ -137,25 +96,22 @@ class OffloadIndex:
         released = [each for each in _not_hidden(numbers, mark) if each < mark.before.segment]
         return bool(released) and len(released) < mark.before.segment - released[0]
 
-    async def hidden(self, life: int) -> AsyncGenerator[Offloaded, None]:
-        """Yield the listed copies that no reader can get any more, newest first. `life` is the stream's unique id."""
+    async def hidden(self, incarnation: int) -> AsyncGenerator[Offloaded, None]:
+        """Yield the listed copies that no reader can get any more, newest first."""
         numbers = await self.numbers()
         mark = await read_mark(self._tree, self._paths) if numbers else None
-        if mark is None or mark.path != self._paths.truncation(life):
+        if mark is None or mark.path != self._paths.truncation(incarnation):
             return
         candidates = [each for each in numbers if each <= max(mark.superseded, mark.discarded.segment)]
         for number in reversed(candidates):
-            copy = await self.record(life, number)
+            copy = await self.record(incarnation, number)
             if copy is not None and not _retained([copy], mark):
                 yield copy
 
-    async def record(self, life: int, number: int) -> Offloaded | None:
+    async def record(self, incarnation: int, number: int) -> Offloaded | None:
         """Return a segment's index record as it is stored, even if the copy is hidden."""
-        node = await self._tree.get(path := self._path(life, number), fresh=True)
+        node = await self._tree.get(path := offloads.copy_path(self._paths, incarnation, number), fresh=True)
         return None if node is None else decode_offloaded(node.data, path)
-
-    def _path(self, life: int, number: int) -> str:
-        return f"{self._paths.offload(life)}/{number:018d}"
 
     async def _read(self, numbers: Sequence[int]) -> Mapping[int, Offloaded]:
         """Return the retained copies among these, which `numbers` has listed."""
@@ -212,82 +168,53 @@ class OffloadIndex:
     async def get(self, number: int) -> Offloaded | None:
         """Return the location and summary of a segment's offloaded file, or None if it has none or is truncated
         away."""
-        path = self._path(await self.life(), number)
+        path = offloads.copy_path(self._paths, await self.incarnation(), number)
         node = await self._tree.get(path)
         return None if node is None else (await self._retained([decode_offloaded(node.data, path)])).get(number)
 
     async def _retained(self, found: list[Offloaded]) -> Mapping[int, Offloaded]:
         return _retained(found, await read_mark(self._tree, self._paths) if found else None)
 
-    async def exists(self, life: int) -> bool:
+    async def exists(self, incarnation: int) -> bool:
         """Return whether an offload of this stream has ever begun."""
-        return await self._tree.get(self._paths.offload(life), fresh=True) is not None
+        return await self._tree.get(self._paths.offload(incarnation), fresh=True) is not None
 
-    async def begin(self, life: int) -> None:
+    async def begin(self, incarnation: int) -> None:
         """Record that the files in the stream's directory may be its own from now on."""
-        await self._tree.make(self._paths.offload(life))
+        await offloads.create_index(self._tree, self._paths, incarnation)
 
-    async def add(self, copy: Offloaded, life: int | None = None) -> None:
+    async def add(self, copy: Offloaded, incarnation: int | None = None) -> None:
         """Record the file that a segment was offloaded to. Idempotent.
 
-        A job passes `life`, the stream's unique id when the offload began. It gets `StreamConflictError` if the stream
+        A job passes the stream's `incarnation` from when the offload began. It gets `StreamConflictError` if the stream
         has since been recreated, and `SegmentTruncatedError` if the segment is truncated. A restore passes none.
 
         Also raises `StreamConflictError` if the segment already has a different file, and `StreamNotFoundError`.
         """
-        current = await self.life()
-        if life is not None and life != current:
+        current = await self.incarnation()
+        if incarnation is not None and incarnation != current:
             raise StreamConflictError(f"stream {self._paths.name} was deleted and recreated during the offload")
         if await self._tree.get(self._paths.compaction) is not None:
             raise compacted_error(self._paths.name)
-        path = self._path(current, copy.segment.number)
-        data = encode_offloaded(copy)
-        await self.begin(current)
-        for _ in range(MAX_ATTEMPTS):
-            guard = Check(self._paths.root) if life is None else await self._against_retention(copy.segment, life)
-            if (node := await self._tree.get(path, fresh=True)) is not None:
-                if node.data != data:
-                    raise StreamConflictError(f"{path} names another copy of the segment already")
-                return
-            if guard is None:
-                raise SegmentTruncatedError(f"stream {self._paths.name} was truncated during the offload; run it again")
-            with suppress(RecordChanged, RecordExists):
-                await self._tree.commit((guard, Create(path, data)))
-                return
-        raise StreamConflictError(f"stream {self._paths.name} has too many concurrent truncations; try again")
+        if incarnation is None:
+            await offloads.restore_copy(self._tree, self._paths, current, copy)
+        else:
+            await self.begin(incarnation)
+            await offloads.add_copy(self._tree, self._paths, incarnation, copy)
 
-    async def _against_retention(self, segment: SegmentMetadata, life: int) -> Operation | None:
-        """Return the operation that orders a new copy with retention, or None if the segment is truncated already.
-
-        It rewrites the truncation mark. Retention that has not seen the copy then fails to commit, and reads the index
-        again. Otherwise it could delete the ledgers after the copy, and leave a gap.
-        """
-        mark = await load_mark(self._tree, self._paths)
-        if mark.path != self._paths.truncation(life):
-            raise StreamConflictError(f"stream {self._paths.name} was deleted and recreated during the offload")
-        return None if mark.before.segment > segment.number else mark.write()
-
-    async def replace(self, copy: Offloaded, life: int) -> None:
+    async def replace(self, copy: Offloaded, incarnation: int) -> None:
         """Let a segment's record name the file that a repair has written."""
-        await self._tree.write(self._path(life, copy.segment.number), encode_offloaded(copy))
+        await offloads.replace_copy(self._tree, self._paths, incarnation, copy)
 
-    async def remove(self, life: int, number: int) -> None:
+    async def remove(self, incarnation: int, number: int) -> None:
         """Delete the record of a hidden copy whose file is gone. Idempotent."""
-        with suppress(NoSuchRecord):
-            await self._tree.delete(self._path(life, number))
+        await offloads.remove_copy(self._tree, self._paths, incarnation, number)
 
-    async def clear(self, life: int | None = None) -> None:
-        """Delete the index of offloaded segments, but not their files. `life` is the stream's unique id."""
-        directory = self._paths.offload(await self.life() if life is None else life)
-        for _ in range(MAX_ATTEMPTS):
-            if (listing := await self._tree.children(directory, fresh=True)) is None:
-                return
-            paths = [f"{directory}/{name}" for name in listing.names]
-            with suppress(NoSuchRecord):  # another client deletes the stream, or some of its files
-                for start in range(0, len(paths), DELETED_AT_ONCE):
-                    await self._tree.commit([Delete(path) for path in paths[start : start + DELETED_AT_ONCE]])
-                await self._tree.delete(directory)
-                return
+    async def clear(self, incarnation: int | None = None) -> None:
+        """Delete the index of offloaded segments, but not their files."""
+        if incarnation is None:
+            incarnation = await self.incarnation()
+        await offloads.delete_index(self._tree, self._paths, incarnation)
 
 
 def _not_hidden(numbers: Sequence[int], mark: Mark | None) -> Sequence[int]:
@@ -306,25 +233,6 @@ def _retained(found: list[Offloaded], mark: Mark | None) -> Mapping[int, Offload
             if copy.segment.number >= mark.superseded
         ]
     return {copy.segment.number: copy for copy in found if copy.segment.truncation is not Truncation.TRUNCATED}
-
-
-async def _indexes(tree: RecordTree, namespace: str) -> list[str]:
-    listing = await tree.children(f"{namespace}/{OFFLOAD_INDEX.directory}", fresh=True)
-    return [name for name in (listing.names if listing else ()) if not is_reserved(name)]
-
-
-async def offloaded_streams(tree: RecordTree, namespace: str) -> set[str]:
-    """Return the names of the streams that may have offloaded files. Some may no longer exist."""
-    return set(map(OFFLOAD_INDEX.stream_of, await _indexes(tree, namespace)))
-
-
-async def listed_addresses(tree: RecordTree, namespace: str) -> AsyncGenerator[str, None]:
-    """Yield the address in each readable index record of a namespace."""
-    for name in await _indexes(tree, namespace):
-        listing = await tree.children(directory := f"{namespace}/{OFFLOAD_INDEX.directory}/{name}")
-        for node in await tree.get_many([f"{directory}/{each}" for each in (listing.names if listing else ())]):
-            if node is not None and (stored := _FORMAT.decode_or_none(node.data)) is not None:
-                yield stored.uri
 
 
 def with_copies(live: Sequence[SegmentMetadata], copies: Mapping[int, Offloaded]) -> Sequence[SegmentMetadata]:
@@ -352,29 +260,3 @@ def compacted_error(name: str) -> Unsupported:
     return Unsupported(
         f"stream {name} cannot be offloaded: it is compacted or merged, which files cannot follow; export it instead"
     )
-
-
-class _Stored(NamedTuple):
-    """The fields of `Offloaded`, with the segment in its text format."""
-
-    segment: str
-    sequence_id: int
-    entries: int
-    bytes: int
-    rows: int
-    uri: str
-    file_bytes: int
-    sums: str
-
-
-_FORMAT = RecordFormat(_Stored, "offload record", Style.SORTED, StreamMetadataError)
-
-
-def encode_offloaded(copy: Offloaded) -> bytes:
-    others = (getattr(copy, name) for name in _Stored._fields[1:])
-    return _FORMAT.encode(_Stored(encode_segment(copy.segment).decode(), *others))
-
-
-def decode_offloaded(data: bytes, path: str) -> Offloaded:
-    with _FORMAT.decoding(data, path) as found:
-        return Offloaded(decode_segment(found.segment.encode()), *found[1:])

@@ -1,6 +1,6 @@
 """Truncates a stream, deletes its truncated segments and applies retention (spec streams §10.1, §10.2, §15.4).
 
-1. **Commit.** The position to truncate to is stored in the stream's metadata (see the module `mark`), and then in
+1. **Commit.** The position to truncate to is stored in the stream's metadata (`catalog.truncation_mark`), and then in
    a receipt, from which a restore repeats the truncation.
 2. **Mark.** Earlier segments are marked as truncated, oldest first, in as many transactions as needed. Their metadata
    nodes are replaced instead of updated, because clients cache nodes by name (spec streams §4.4). New readers skip
@@ -15,45 +15,38 @@ are safe, because they work from the same stored position. The stream's writer c
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain, takewhile
 from typing import NamedTuple, Protocol
 
-from ...errors import NoSuchRecord, RecordChanged, RecordExists, StreamConflictError, StreamNotFoundError, Unsupported
-from ...metadata.tree import Check, Create, Delete, Operation, RecordTree
-from ..catalog.pages import is_page
-from ..catalog.paging import create_page
+from ...errors import StreamConflictError, StreamNotFoundError
+from ...metadata.transactions import Conflict, TreeTransaction, transact
+from ...metadata.tree import RecordTree
+from ..catalog import rewriting
+from ..catalog.offloads import Offloaded
 from ..catalog.paths import LogPaths
-from ..catalog.truncation_mark import NOWHERE, Mark, load_mark
+from ..catalog.truncation_mark import NOWHERE, Mark, load_mark, require_incarnation, store_mark
 from ..dlsn import DLSN, LOWER_BOUND
 from ..errors import SegmentFormatError
 from ..formats.label import Cut
-from ..formats.segment import SegmentMetadata, encode_segment
+from ..formats.segment import SegmentMetadata
 from ..formats.segment import Truncation as Marking
-from ..formats.truncation import marked
 from ..ledgers import LedgerCheck, stores
 from ..segments.listing import CODEC, SegmentList
 from ..segments.tags import issued, tagged_in
 from ..segments.windows import ALL, Focus, omits_newer
 from .ages import with_safe_times, with_sighting
 from .choice import OffloadedFiles, RetentionMode, RetentionPolicy, attainable, cut, deletable, expired
-from .offloaded import Offloaded, with_copies
+from .offloaded import with_copies
 
 log = logging.getLogger(__name__)
 
-MAX_ATTEMPTS = 100
-"""Attempts at a change that conflicts with other clients. Each conflict means that one of them made progress."""
-
-MARKED_AT_ONCE = 500
-"""The limit on segments marked per transaction, even if the store allows more."""
-
 TRUNCATED = Marking.TRUNCATED
 
-Preserve = Callable[[Sequence[SegmentMetadata], Sequence[SegmentMetadata]], Awaitable[Sequence[Operation]]]
-"""Receives the segments to delete and some later ones, and returns the operations to commit before the deletion."""
+Preserve = Callable[[TreeTransaction, Sequence[SegmentMetadata], Sequence[SegmentMetadata]], Awaitable[bool]]
+"""Given the segments to delete and some later ones, saves what must outlive them. Returns whether there is any."""
 
 
 class Ledgers(Protocol):
@@ -101,12 +94,12 @@ class Truncation:
         tree: RecordTree,
         paths: LogPaths,
         ledgers: Ledgers,
-        life: int | None = None,
+        incarnation: int | None = None,
         preserve: Preserve | None = None,
         receipts: CutReceipts | None = None,
         files: Files | None = None,
     ) -> None:
-        """Prepare to truncate a stream. `life` is the stream's unique id; if None, it is looked up on first use."""
+        """Prepare to truncate a stream. If `incarnation` is None, it is looked up on first use."""
         self._tree = tree
         self._paths = paths
         self._ledgers = ledgers
@@ -114,7 +107,7 @@ class Truncation:
         self._receipts = receipts
         self._files = files
         self._list = SegmentList(tree, paths, CODEC)
-        self._mark_path = None if life is None else paths.truncation(life)
+        self._mark_path = None if incarnation is None else paths.truncation(incarnation)
 
     async def _mark(self) -> Mark:
         """Load the stream's truncation state. Raises `StreamNotFoundError` if the stream has been recreated."""
@@ -125,15 +118,16 @@ class Truncation:
         return mark
 
     async def _update_mark(self, change: Callable[[Mark], Awaitable[Mark]]) -> Mark:
-        """Update the record of how far the stream is truncated by compare-and-set, and return the new state. The result
-        still carries the metadata version from before the write."""
-        for _ in range(MAX_ATTEMPTS):
-            changed = await change(mark := await self._mark())
-            with suppress(RecordChanged, NoSuchRecord):
-                if changed != mark:
-                    await self._tree.commit([changed.write()])
-                return changed
-        raise self._too_busy()
+        """Change the truncation mark, and return the new one. It still has the version from before the write."""
+
+        async def update(tx: TreeTransaction) -> Mark:
+            mark = await self._mark()
+            changed = await change(mark)
+            if changed != mark:
+                store_mark(tx, changed)
+            return changed
+
+        return await transact(self._tree, update)
 
     async def _record_deletion(self, newest: SegmentMetadata) -> Mark:
         async def change(mark: Mark) -> Mark:
@@ -208,31 +202,14 @@ class Truncation:
         await self.finish()
         return await self.delete_truncated(segments)
 
-    async def supersede(self, first: int) -> list[Operation]:
-        """Return the metadata operations that truncate all existing segments when a stream is overwritten.
+    async def supersede(self, tx: TreeTransaction, first: int) -> None:
+        """Truncate all existing segments, in the transaction that overwrites the stream.
 
         `first` is the number of the first new segment. The existing segments must be completed. Raises `Unsupported` if
         their format cannot be truncated.
         """
         mark = await self._mark()
-        named, before = await self._list.named(), DLSN(first, 0, 0)
-        if any(each.truncation is not TRUNCATED for segments in named.values() for each in marked(segments, before)):
-            raise Unsupported(f"stream {self._paths.name} has segments of old writers, which cannot be truncated")
-        batch: list[Operation] = [mark.overwritten(first)]
-        for record in self._marked_records(named, before):
-            batch += [Delete(record.path), record]
-        return batch
-
-    def _marked_records(self, named: Mapping[str, list[SegmentMetadata]], before: DLSN) -> Iterator[Create]:
-        """Yield the operations that mark the records before `before` as truncated in segment metadata, oldest first."""
-        for name, old in named.items():
-            if not old[0].completed or old[0].number > before.segment:
-                return
-            new = marked(old, before)
-            if new != old and is_page(name):
-                yield create_page(self._paths, new)
-            elif new != old:
-                yield Create(self._paths.segment(name), encode_segment(new[0]))
+        rewriting.overwrite(tx, self._paths, mark, await self._list.named(), first)
 
     async def _oldest(self, mark: Mark) -> dict[str, list[SegmentMetadata]]:
         """Return the segments by node name: at least those that are or must be truncated, and their successor."""
@@ -243,53 +220,37 @@ class Truncation:
 
     async def finish(self) -> DLSN:
         """Flag the segments before the stored truncation position as truncated; return where the stream now starts."""
-        for _ in range(MAX_ATTEMPTS):
+
+        async def flag(tx: TreeTransaction) -> DLSN:
             mark = await self._mark()
             named = await self._oldest(mark)
-            changes = list(self._marked_records(named, mark.before))
-            try:
-                await self._replace(mark, changes)
-            except (RecordChanged, NoSuchRecord, RecordExists):
-                continue
+            await rewriting.flag_truncated(tx, self._paths, mark, named)
             return issued(list(chain.from_iterable(named.values())), mark.before)
-        raise self._too_busy()
 
-    async def _replace(self, mark: Mark, changes: Sequence[Create]) -> None:
-        """Store the metadata that flags segments as truncated, oldest first, so that a crash leaves no gap."""
-        batch: list[Operation] = [mark.unchanged]
-        for record in changes:
-            both: list[Operation] = [Delete(record.path), record]
-            if len(batch) > 2 * MARKED_AT_ONCE or not self._tree.limits.fits([*batch, *both]):
-                await self._tree.commit(batch)
-                batch = [mark.unchanged]
-            batch += both
-        if len(batch) > 1:
-            await self._tree.commit(batch)
-
-    def _too_busy(self) -> StreamConflictError:
-        return StreamConflictError(f"stream {self._paths.name} has too many concurrent truncations; try again")
+        return await transact(self._tree, flag)
 
     async def delete_truncated(self, only: Sequence[SegmentMetadata] | None = None) -> list[SegmentMetadata]:
         """Delete and return the fully truncated segments, except the newest completed one. If `only` is given, segments
         that are not in it are kept."""
         allowed = None if only is None else {segment.number for segment in only}
         gone: list[SegmentMetadata] = []
-        oldest, attempts = None, 0
-        while attempts < MAX_ATTEMPTS:
+        previous_oldest = None
+
+        async def delete(tx: TreeTransaction) -> None:
+            nonlocal previous_oldest
             named = await self._oldest(await self._mark())
-            candidates = deletable(listed := list(chain.from_iterable(named.values())))
-            planned = list(takewhile(lambda segment: allowed is None or segment.number in allowed, candidates))
+            listed = list(chain.from_iterable(named.values()))
+            planned = list(takewhile(lambda segment: allowed is None or segment.number in allowed, deletable(listed)))
             if not planned:
-                return gone
+                return
+            tx.has_progressed = planned[0] != previous_oldest
+            previous_oldest = planned[0]
             await self._prepare_deletion(planned, listed)
-            try:
-                await self._delete_oldest(await self._record_deletion(planned[-1]), named, len(planned), gone)
-            except (NoSuchRecord, RecordChanged):
-                # Another client deleted or paged the record. Skipping a paged one would leave a gap.
-                oldest, attempts = planned[0], attempts + 1 if planned[0] == oldest else 0
-            else:
-                return gone
-        raise self._too_busy()
+            mark = await self._record_deletion(planned[-1])
+            await self._delete_oldest(tx, mark, named, len(planned), gone)
+
+        await transact(self._tree, delete)
+        return gone
 
     async def free(self) -> list[SegmentMetadata]:
         """Like `delete_truncated`, but also delete the newest completed segment's ledger if that is fully truncated."""
@@ -309,19 +270,24 @@ class Truncation:
     async def _prepare_deletion(self, doomed: Sequence[SegmentMetadata], listed: Sequence[SegmentMetadata]) -> None:
         await self._store_receipt(await self._mark(), doomed[-1].number)
         later = [each for each in listed if each.number > doomed[-1].number]
-        for _ in range(MAX_ATTEMPTS):
-            with suppress(RecordChanged, RecordExists, NoSuchRecord):
-                if self._preserve is not None and (operations := await self._preserve(doomed, later)):
-                    await self._tree.commit([Check((await self._mark()).path), *operations])
-                return
-        raise self._too_busy()
+
+        async def preserve(tx: TreeTransaction) -> None:
+            if self._preserve is not None and await self._preserve(tx, doomed, later):
+                await require_incarnation(tx, self._paths, (await self._mark()).path)
+
+        await transact(self._tree, preserve)
 
     async def _delete_ledger(self, segment: SegmentMetadata) -> None:
         if segment.stored_ledger_id is not None:
             await self._ledgers.delete(segment.stored_ledger_id, stores(segment))
 
     async def _delete_oldest(
-        self, mark: Mark, named: Mapping[str, list[SegmentMetadata]], count: int, gone: list[SegmentMetadata]
+        self,
+        tx: TreeTransaction,
+        mark: Mark,
+        named: Mapping[str, list[SegmentMetadata]],
+        count: int,
+        gone: list[SegmentMetadata],
     ) -> None:
         """Delete the `count` oldest segments, and add each to `gone` once its metadata is removed."""
         for name, segments in named.items():
@@ -330,13 +296,14 @@ class Truncation:
                 return
             for segment in deleted:
                 await self._delete_ledger(segment)
-            removal: list[Operation] = [Check(mark.path), Delete(self._paths.segment(name))]
             if kept:
                 mark = await self._mark()
                 if (await self._list.named(Focus(kept[0].number))).get(name) != segments:
-                    raise RecordChanged("the page was compacted or truncated meanwhile", self._paths.segment(name))
-                removal += [mark.unchanged, create_page(self._paths, marked(kept, mark.before))]
-            await self._tree.commit(removal)
+                    raise Conflict(f"the page {self._paths.segment(name)} was compacted or truncated")
+                rewriting.replace_with_pages(tx, self._paths, mark, [name], kept)
+            else:
+                rewriting.delete_record(tx, self._paths, mark, name)
+            await tx.flush()
             gone += deleted
             count -= len(deleted)
 

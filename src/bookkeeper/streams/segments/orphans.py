@@ -18,19 +18,17 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from ...client.client import BookKeeper
-from ...errors import BookKeeperError, MetadataError, NoSuchLedgerOnMetadataError, RecordRefused, StreamMetadataError
+from ...errors import BookKeeperError, MetadataError, NoSuchLedgerOnMetadataError, RecordRefused
 from ...metadata.cluster_state.orphan_counts import OrphanCounts, publish_counts
-from ...metadata.tree import Create, Delete, RecordTree
+from ...metadata.tree import RecordTree
 from ...metadata.update import remove_ledger
-from ...metadata.versions import Version
-from ..catalog.intents import INTENTS, Intent
+from ..catalog.intents import StoredIntent, claim_intent, delete_intent, read_intents, update_intent
 from ..clock import ClusterClock, Reading
 from ..ledgers import MARK, marked_with
 
 log = logging.getLogger(__name__)
 
 GRACE_SECONDS = 3600.0
-CLAIMED = ".orphan"
 
 IsSegment = Callable[[str, int], Awaitable[bool]]
 """Whether a segment of this stream uses this ledger."""
@@ -46,35 +44,6 @@ class Orphans:
     """Left for a later round: within the grace period, or their bookies are down."""
     kept: Sequence[int] = ()
     """Never deleted automatically, because they have entries."""
-
-
-@dataclass(frozen=True, slots=True)
-class StoredIntent:
-    ledger_id: int
-    path: str
-    version: Version
-    intent: Intent
-
-    @property
-    def claimed(self) -> bool:
-        return self.path.endswith(CLAIMED)
-
-
-async def read_intents(tree: RecordTree, namespace: str) -> list[StoredIntent] | None:
-    """Read the metadata records that track ledgers which no segment uses, sorted by ledger id. Malformed records are
-    skipped. Return None if the namespace never had such records. Raises `MetadataError`."""
-    directory = f"{namespace}/{INTENTS}"
-    if (listing := await tree.children(directory, fresh=True)) is None:
-        return None
-    ids = {f"{directory}/{name}": text for name in listing.names if (text := name.removesuffix(CLAIMED)).isdecimal()}
-    found = []
-    for path, node in zip(ids, await tree.get_many([*ids]), strict=True):
-        if node is not None:
-            try:
-                found.append(StoredIntent(int(ids[path]), path, node.version, Intent.decode(node.data, path)))
-            except StreamMetadataError as error:
-                log.warning("%s; its ledger is kept", error)
-    return sorted(found, key=lambda each: each.ledger_id)
 
 
 class OrphanCollector:
@@ -128,13 +97,11 @@ class OrphanCollector:
         tracks it. Return None until `grace_ms` has passed since the ledger was first seen unused."""
         seen = stored.intent.seen
         if grace_ms > 0 and (seen is None or seen > now.latest + grace_ms):  # the latter: by a clock far ahead
-            await self._tree.write(stored.path, replace(stored.intent, seen=now.latest).encode(), stored.version)
+            await update_intent(self._tree, stored, replace(stored.intent, seen=now.latest))
             return None
         if grace_ms > 0 and seen is not None and now.earliest - seen < grace_ms:
             return None
-        path = stored.path + CLAIMED
-        written = await self._tree.commit([Delete(stored.path, stored.version), Create(path, stored.intent.encode())])
-        return replace(stored, path=path, version=written[path])
+        return await claim_intent(self._tree, stored)
 
     async def _settle(self, claimed: StoredIntent) -> None:
         ledger_id, intent = claimed.ledger_id, claimed.intent
@@ -143,13 +110,13 @@ class OrphanCollector:
             if intent.has_entries or not await self._is_empty(ledger_id):
                 if not intent.has_entries:
                     log.warning("ledger %d of stream %s is in no segment, but has entries", ledger_id, intent.stream)
-                    await self._tree.write(claimed.path, replace(intent, has_entries=True).encode(), claimed.version)
+                    await update_intent(self._tree, claimed, replace(intent, has_entries=True))
                 self._kept.append(ledger_id)
                 return
             await remove_ledger(self._driver.ledgers, ledger_id, marked_with(intent.mark.encode(errors="replace")))
             self._deleted.append(ledger_id)
             log.info("deleted the empty ledger %d, which a writer of stream %s left behind", ledger_id, intent.stream)
-        await self._tree.delete(claimed.path)
+        await delete_intent(self._tree, claimed)
 
     async def _has_mark(self, ledger_id: int, mark: str) -> bool:
         try:

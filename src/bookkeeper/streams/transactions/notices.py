@@ -13,7 +13,7 @@ from contextlib import aclosing
 from ...errors import StreamMetadataError, StreamStateError
 from ...metadata.tree import Node, RecordTree
 from ...record_format import RecordFormat, Style
-from ..catalog.paths import TRANSACTIONS
+from ..catalog import layout
 from ..formats.transactions import Transaction, TransactionKey
 
 COMPLETE = b"complete"
@@ -31,7 +31,7 @@ class Notices:
     """The notices of one namespace, by producer id."""
 
     def __init__(self, tree: RecordTree, namespace: str) -> None:
-        self.root = f"{namespace}/{TRANSACTIONS}"
+        self.root = layout.TRANSACTIONS.below(namespace)
         self.directory = f"{self.root}/producers"
         self._tree = tree
         self._completed_by: int | None = None

@@ -14,9 +14,10 @@ from itertools import accumulate, pairwise
 from typing import Any, NamedTuple
 
 from ...runtime.concurrency import gather_bounded
+from ...streams.catalog.aborted_index import decode_page
 from ...streams.formats.transactions import Participant
 from ...streams.operations import Streams
-from ...streams.transactions.index import Bitmaps, bitmaps_of, decode_page
+from ...streams.transactions.index import Bitmaps, bitmaps_of
 from ..catalog import Topics
 from ..groups import Change
 from .aborts import stream_of

@@ -14,9 +14,8 @@ import logging
 from collections.abc import Callable, Iterator, Mapping
 from itertools import count
 
-from ...metadata.tree import Write
 from ...runtime.steps import in_steps
-from ...streams.catalog.paths import DROPPED
+from ...streams.catalog.streams import DROPPED, note_repaired, note_unrepaired
 from ...streams.formats.transactions import Transaction
 from ...streams.operations import Streams
 from ..catalog import Topics
@@ -57,7 +56,7 @@ async def load_log(
     if (notices is not None or state.transactions) and (mark is not None or not has_start):
         await _repair(namespace, writer, state, is_marked=is_marked, ever_dropped=mark is not None)
     elif is_marked:
-        await writer.commit(Write(writer.paths.reused, b""))
+        await writer.commit(note_repaired(writer.paths))
     return state
 
 
@@ -86,7 +85,7 @@ async def _repair(
         writer.paths.name,
     )
     if ever_dropped and not is_marked:  # release 0.5.0 drops segments without the mark
-        await writer.commit(Write(writer.paths.reused, DROPPED))
+        await writer.commit(note_unrepaired(writer.paths))
     await store({"transactions": [rules.after_loss(each, now_ms, has_notice=True) for each in newer]})
     if not ever_dropped:  # only its start was truncated, so the other states are current
         return
@@ -95,7 +94,7 @@ async def _repair(
         await store({"transactions": [each for each in repaired if each != ids[each.name]]})
     for change in [*_doubtful_offsets(state.groups, notices)]:
         await store(change)
-    await writer.commit(Write(writer.paths.reused, b""))
+    await writer.commit(note_repaired(writer.paths))
 
 
 def _newer(

@@ -17,7 +17,7 @@ from bookkeeper.errors import BookKeeperError
 from bookkeeper.metadata.stores.memory import MemoryDriver
 from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.restoring.access_copy import AccessCopy
-from bookkeeper.streams.catalog.namespaces import CLUSTER
+from bookkeeper.streams.catalog import layout
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.formats.binding import Binding, encode_binding
 from bookkeeper.topics.acls import Acl, Operation, Permission, ResourceType
@@ -83,8 +83,8 @@ class RestoredRights:
     async def _create(self) -> None:
         async with self._sim.cluster.client(self._runtime) as client:
             driver = client.context.driver
-            await driver.tree.make(f"{NAMESPACE}/{CLUSTER}")
-            await driver.tree.write(f"{NAMESPACE}/{CLUSTER}", (await driver.instance_id() or "").encode())
+            await driver.tree.make(layout.CLUSTER.below(NAMESPACE))
+            await driver.tree.write(layout.CLUSTER.below(NAMESPACE), (await driver.instance_id() or "").encode())
             await driver.tree.write(NAMESPACE, encode_binding(Binding.to(URI)))
             await namespace_of(self._sim, client, path=NAMESPACE).create(STREAMS[0], exist_ok=True)
 
@@ -151,7 +151,7 @@ class RestoredRights:
         async with self._sim.cluster.client(self._runtime) as client:
             namespace = namespace_of(self._sim, client, path=NAMESPACE)
             for (stream, name), position in self._subscribers.items():
-                found = await namespace.subscriptions(stream)._stored(name)
+                found = await namespace.subscriptions(stream)._stored.position(name)
                 is_kept = found is None if position is None else found is not None and found <= position
                 if not is_kept:
                     raise Violation(f"the restore has put subscriber {name} of {stream} at {found}, not {position}")

@@ -28,7 +28,7 @@ from bookkeeper.restoring.access_copy import AccessCopy
 from bookkeeper.restoring.baseline import summarise
 from bookkeeper.restoring.ledgers import UnreadableEntry
 from bookkeeper.restoring.roll_forward import absent_bookies, roll_forward
-from bookkeeper.streams.named_segments import SPLIT_ROLL
+from bookkeeper.streams.segments.named import SPLIT_ROLL
 from bookkeeper.streams.segments.store import start_sequence_id
 from bookkeeper.streams.stream import Stream
 from bookkeeper.types import BookieId

@@ -16,7 +16,8 @@ from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.spark.writing.committing import commit, end_runs
 from bookkeeper.spark.writing.sink_options import MergePolicy
 from bookkeeper.spark.writing.tasks import Batch, TaskResult, TaskWriter
-from bookkeeper.streams.catalog.namespaces import CLUSTER, bind
+from bookkeeper.streams.catalog import layout
+from bookkeeper.streams.catalog.namespaces import bind
 from bookkeeper.streams.formats.binding import Binding, encode_binding
 from bookkeeper.streams.segments.tags import ledger_ids
 from bookkeeper.topics.catalog import Topics
@@ -70,7 +71,9 @@ class StreamPrograms:
         """Create the namespace, a stream with retention, one with records, and the topic."""
         namespace, rng = namespace_of(self._sim, bk), self._sim.world.rng_for("namespace")
         await bind(bk.context.driver.tree, PATH, encode_binding(Binding.to(URI)))
-        await bk.context.driver.tree.create(f"{PATH}/{CLUSTER}", (await bk.context.driver.instance_id() or "").encode())
+        await bk.context.driver.tree.create(
+            layout.CLUSTER.below(PATH), (await bk.context.driver.instance_id() or "").encode()
+        )
         replication = Replication(*self._programs.configuration.stream_quorums)
         await namespace.set_policy(StreamPolicy(replication=replication, merging=self._merging_policy()))
         if self._merges:

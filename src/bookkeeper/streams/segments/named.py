@@ -14,22 +14,24 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Seque
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 
-from ..client.reader import LedgerReader
-from ..client.writer import LedgerWriter
-from ..errors import BookKeeperError, NoSuchLedgerOnMetadataError, NotOwnerError, StreamNotFoundError
-from ..metadata.tree import Operation, RecordTree, Written
-from ..runtime.tasks import overlapped
-from .catalog.allocation import LedgerAllocator
-from .catalog.intents import RecordedLedgers
-from .catalog.locks import LogLock
-from .catalog.pages import count_segments
-from .catalog.paging import page_oldest
-from .catalog.paths import COMPLETED, check_layout, completed_name, inprogress_name
-from .catalog.segments import LogHead
-from .catalog.streams import LogRecords, Logs
-from .errors import SegmentLimitError
-from .formats.label import Kind, Label, LedgerLabel, StreamLabel
-from .formats.segment import (
+from ...client.reader import LedgerReader
+from ...client.writer import LedgerWriter
+from ...errors import BookKeeperError, NoSuchLedgerOnMetadataError, NotOwnerError, StreamNotFoundError
+from ...metadata.transactions import TreeTransaction
+from ...metadata.tree import Operation, RecordTree, Written
+from ...runtime.tasks import overlapped
+from ..catalog.allocation import LedgerAllocator
+from ..catalog.intents import RecordedLedgers
+from ..catalog.locks import LogLock
+from ..catalog.pages import count_segments
+from ..catalog.paging import page_oldest
+from ..catalog.paths import COMPLETED, check_layout, completed_name, inprogress_name
+from ..catalog.segments import LogHead
+from ..catalog.streams import LogRecords, Logs
+from ..catalog.subscribers import StoredSubscribers
+from ..errors import SegmentLimitError
+from ..formats.label import Kind, Label, LedgerLabel, StreamLabel
+from ..formats.segment import (
     PRODUCER_STATE,
     TAGGED,
     TIME_CONFIRMED,
@@ -38,13 +40,11 @@ from .formats.segment import (
     encode_segment,
     for_transactions,
 )
-from .ledgers import StreamLedgers, stores
-from .reading.history import History
-from .reading.subscriptions import Subscriptions
-from .segments.listing import CODEC, SegmentList, paging_threshold, segment_limit
-from .segments.store import StreamState
-from .segments.tags import follows_restore, needs_tag
-from .segments.windows import NEWEST, Focus, Window
+from ..ledgers import StreamLedgers, stores
+from .listing import CODEC, SegmentList, paging_threshold, segment_limit
+from .store import StreamState
+from .tags import follows_restore, needs_tag
+from .windows import NEWEST, Focus, Window
 
 log = logging.getLogger(__name__)
 
@@ -77,7 +77,7 @@ class NamedSegments:
         """Whether the cached listing ends as this owner has left it. It is only tracked until a segment starts."""
         self._head: LogHead | None = None
         self._allocator: LedgerAllocator[LedgerWriter] | None = None
-        self._life: int | None = None
+        self._incarnation: int | None = None
         self.new_status = 0
         """Status flags for the segments that `start` creates."""
         self.transactional = False
@@ -196,7 +196,7 @@ class NamedSegments:
 
     async def check_unchanged(self) -> None:
         """Raise `NotOwnerError` if another client has changed the stream. This client's own changes are ignored."""
-        if self._life is None:
+        if self._incarnation is None:
             return
         if self.transactional and self.new_status & PRODUCER_STATE:
             raise NotOwnerError(
@@ -204,10 +204,10 @@ class NamedSegments:
             )
         own = self._own
         try:
-            life, segments = (await self._logs.load(self._name)).life, await self.listed(NEWEST)
+            incarnation, segments = (await self._logs.load(self._name)).incarnation, await self.listed(NEWEST)
         except StreamNotFoundError:
             raise NotOwnerError(f"stream {self._name} was deleted") from None
-        if life != self._life:
+        if incarnation != self._incarnation:
             raise NotOwnerError(f"stream {self._name} was deleted and created again")
         if segments and (segments[-1].ledger_id, segments[-1].completed_ms) not in own | self._own:
             raise NotOwnerError(f"another client has changed stream {self._name} while its lock was not held")
@@ -280,10 +280,10 @@ class NamedSegments:
         if self._head is None or self._allocator is None:
             outdated = self.rereads_counters or self._lock is not None or self._reloaded
             records = await self._logs.load(self._name) if outdated else self._records
-            if self._life not in (None, records.life):
+            if self._incarnation not in (None, records.incarnation):
                 raise NotOwnerError(f"stream {self._name} was deleted and created again")
-            records.check_life(self._records.life)
-            self._life, self._latest_records = records.life, records
+            records.check_incarnation(self._records.incarnation)
+            self._incarnation, self._latest_records = records.incarnation, records
             self._head = LogHead(self._tree, records)
             self._allocator = LedgerAllocator(self._tree, records, self._recorded, self._lock)
         return self._head, self._allocator
@@ -402,15 +402,12 @@ class NamedSegments:
         self._has_own_end = self._list.completed(before, segment.number, data) and had_own_end
         self._readers_list.created(seen, completed_name(segment.number), data)
 
-    async def attach(self, segments: Sequence[SegmentMetadata]) -> list[Operation]:
-        """Return the metadata operations that append completed segments. Do not reuse `self` after committing them."""
+    async def attach(self, tx: TreeTransaction, segments: Sequence[SegmentMetadata]) -> None:
+        """Append completed segments in a publisher's transaction. Do not reuse `self` after its commit."""
         head, _ = await self._owned()
         await self._page(len(segments))
-        segments = self.attached = await self._with_tags(await self._with_confirmed_times(segments))
-        return head.attach(
-            [(segment.number, encode_segment(segment)) for segment in segments],
-            last_txid=max(segment.last_txid for segment in segments),
-        )
+        self.attached = await self._with_tags(await self._with_confirmed_times(segments))
+        head.attach(tx, self.attached)
 
     async def remove(self, segment: SegmentMetadata) -> None:
         """Delete an empty open segment, then its ledger. After a crash in between, maintenance deletes the ledger.
@@ -419,7 +416,7 @@ class NamedSegments:
         """
         head, _ = await self._owned()
         self._has_own_end = False
-        await Subscriptions(self._tree, self._paths, History(self).near)._rewind(segment.number)
+        await StoredSubscribers(self._tree, self._paths).rewind_segment(segment.number)
         await head.retract(segment.number, await self._recorded.unlink(segment.ledger_id))
         try:
             await self._recorded.delete(segment.ledger_id, stores(segment))

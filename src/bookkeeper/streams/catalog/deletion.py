@@ -1,0 +1,460 @@
+"""Deletes streams (spec streams §10.4).
+
+Every deletion takes the same steps:
+
+1. **Prepare the ledgers.** An open ledger is fenced, because a writer that has lost its lock may still use it. A ledger
+   that lacks a creator's id, such as Java's, gets one.
+2. **Delete the records.** The same transaction releases their ledgers (`released_ledgers`).
+3. **Delete the released ledgers**, and then the records that track them.
+
+So no segment ever lacks its ledger, and a crash leaks no ledger. Step 2 fails if a client has entered one of the
+stream's locks, because that directory then has a child, so it never deletes a stream in use. It also deletes the
+truncation mark, whose path has the stream's incarnation. So it cannot hit a later stream of that name, and the
+truncations and changes of settings that are in flight fail.
+
+`LockedDeletion` deletes any stream under its write lock, and repeats the steps for the oldest segments of a long one.
+An *idle* stream needs no lock: it is short, nobody uses it, and step 1 has nothing to do. One transaction deletes many.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Generic, NamedTuple, TypeVar
+
+from ...errors import (
+    LockError,
+    MetadataSerializationError,
+    NoSuchLedgerOnMetadataError,
+    RecordTooLarge,
+    StreamError,
+    Unsupported,
+)
+from ...metadata.transactions import Conflict, TreeTransaction, transact
+from ...metadata.tree import EphemeralNode, Node, RecordTree
+from ...runtime.concurrency import AT_ONCE, gather_bounded
+from ...runtime.tasks import both, overlapped
+from ..formats.segment import SegmentMetadata, decode_segment
+from ..ledgers import MARK, StreamLedgers, is_unused, stores
+from . import layout
+from .pages import count_segments, segment_records
+from .paths import INPROGRESS, LAYOUT_VERSION, LogPaths, check_layout, parse_allocation
+from .records import delete_paths
+from .released_ledgers import ReleasedLedger, delete_released, release, released_directory, released_path
+from .retired_names import retire_name
+from .rewriting import replace_with_pages
+from .stale_records import drop_name
+from .streams import read_subtree
+from .truncation_mark import load_mark
+
+T = TypeVar("T")
+
+MAX_SEGMENTS = 500
+"""The most segments of one stream that a transaction deletes. It is the size of a page."""
+
+
+class _Ledger(NamedTuple):
+    """A ledger to delete, and what it needs before it can be released."""
+
+    released: ReleasedLedger
+    needs_fencing: bool = False
+    needs_creator_id: bool = False
+
+    @property
+    def is_prepared(self) -> bool:
+        return not self.needs_fencing and not self.needs_creator_id
+
+
+@dataclass(frozen=True, slots=True)
+class StreamContents:
+    """What a transaction has read of a stream in order to delete all of it."""
+
+    paths: LogPaths
+    incarnation: int
+    record_paths: Sequence[str]
+    """The stream's root and all records below it."""
+    segments: Sequence[SegmentMetadata]
+    allocated_ledger_id: int | None
+    """The ledger that was created for the stream's next segment."""
+
+
+# --- the parts that both kinds of deletion share ---
+
+
+def oldest_first(segment_names: Sequence[str]) -> list[str]:
+    """Sort a listing of segment records so that those in progress come last.
+
+    Removing them in this order keeps a reader from taking a partly removed stream for one that ends earlier.
+    """
+    return sorted(segment_names, key=lambda name: name.startswith(INPROGRESS))
+
+
+async def require_sole_user(
+    tx: TreeTransaction, paths: LogPaths, records: Mapping[str, Node], lock: EphemeralNode
+) -> None:
+    """Raise `LockError` unless the caller's `lock` is the only member of a stream's locks, given the stream's records.
+
+    The commit then fails if the caller loses the lock. Raises `StreamNotFoundError` if there are no records.
+    """
+    if not records:
+        raise paths.not_found()
+    if await tx.get(lock.path) is None:
+        raise LockError(f"the lock of stream {paths.name} was lost with the metadata session; try again")
+    if _lock_members(records) != [lock.path]:
+        raise LockError(f"stream {paths.name} is in use; close its subscribers and waiting writers first")
+
+
+def _lock_members(records: Mapping[str, Node]) -> list[str]:
+    """Return the paths of the ephemeral records, each of which stands for a client that holds or awaits a lock."""
+    return [path for path, node in records.items() if node.session]
+
+
+async def _read_segments(tx: TreeTransaction, paths: LogPaths, names: Sequence[str]) -> list[SegmentMetadata]:
+    """Return the segments in these records. The commit fails if one of the records changes."""
+    await tx.prefetch(paths.segment(name) for name in names)
+    segments = []
+    for name in names:
+        node = await tx.get(paths.segment(name))
+        if node is None:  # retention or compaction may have moved its segments to a record that was not listed
+            raise Conflict(f"{paths.segment(name)} was deleted")
+        segments += [decode_segment(data) for data in segment_records(name, node.data)]
+    return segments
+
+
+async def _read_contents(tx: TreeTransaction, paths: LogPaths, records: Mapping[str, Node]) -> StreamContents:
+    """Read a stream's segments, given its other records. Raises `StreamError` or `Unsupported` if it is damaged."""
+    segment_names = await tx.children(paths.segments)
+    segment_paths = [paths.segment(name) for name in segment_names]
+    allocated_ledger_id = None
+    if paths.allocation in records:
+        allocated_ledger_id = parse_allocation(records[paths.allocation].data, paths.allocation)
+    return StreamContents(
+        paths,
+        incarnation=records[paths.root].write_id,
+        record_paths=[*records, *segment_paths],
+        segments=await _read_segments(tx, paths, segment_names),
+        allocated_ledger_id=allocated_ledger_id,
+    )
+
+
+async def _read_ledgers(
+    ledgers: StreamLedgers, segments: Sequence[SegmentMetadata], allocated_ledger_id: int | None = None
+) -> list[_Ledger]:
+    """Read the metadata of the segments' ledgers and of the allocated one, and return those that must be deleted."""
+    segment_by_ledger: dict[int, SegmentMetadata | None] = {}
+    if allocated_ledger_id is not None:
+        segment_by_ledger[allocated_ledger_id] = None
+    for segment in segments:
+        if segment.stored_ledger_id is not None:
+            segment_by_ledger[segment.stored_ledger_id] = segment
+
+    async def read(ledger_id: int) -> _Ledger | None:
+        return await _read_ledger(ledgers, ledger_id, segment_by_ledger[ledger_id])
+
+    found = await gather_bounded(read, segment_by_ledger, AT_ONCE)
+    return [ledger for ledger in found if ledger is not None]
+
+
+async def _read_ledger(ledgers: StreamLedgers, ledger_id: int, segment: SegmentMetadata | None) -> _Ledger | None:
+    """Describe the ledger of a segment, or with None the one that was allocated for the next segment.
+
+    Return None if the ledger is gone, or if another one has taken its id.
+    """
+    own_id = ledgers.mark.encode()
+    try:
+        found = await ledgers.versioned_metadata(ledger_id)
+    except NoSuchLedgerOnMetadataError:
+        return None
+    except MetadataSerializationError:  # damaged metadata is deleted whatever its creator's id is
+        return _Ledger(ReleasedLedger(ledger_id, own_id, version=None))
+
+    metadata = found.value
+    belongs_to_stream = is_unused(metadata) if segment is None else stores(segment)(metadata)
+    if not belongs_to_stream:
+        return None
+    creator_id = metadata.custom_metadata.get(MARK, own_id)
+    return _Ledger(
+        ReleasedLedger(ledger_id, creator_id, found.version),
+        needs_fencing=segment is not None and not metadata.closed,
+        needs_creator_id=MARK not in metadata.custom_metadata,
+    )
+
+
+async def _delete_records(tx: TreeTransaction, stream: StreamContents, ledgers: Sequence[ReleasedLedger]) -> None:
+    """Delete all records of a stream, and release its ledgers."""
+    paths = stream.paths
+    for path in stream.record_paths:
+        is_subscriber = path.startswith(f"{paths.subscribers}/")
+        if not is_subscriber:  # a Spark job stores its position without a lock, which must not hold the deletion up
+            await tx.get(path)
+        tx.delete(path)
+
+    for path, directory in paths.external_records(stream.incarnation).items():
+        node = await tx.get(path)
+        is_left_to_sweep = node is not None and directory.has_nested_children  # an offload job has just created it
+        if not is_left_to_sweep:
+            tx.delete(path)
+
+    await retire_name(tx, paths)
+    for ledger in ledgers:
+        release(tx, paths.namespace, ledger)
+
+
+# --- one stream, under its write lock ---
+
+
+class _Step(NamedTuple):
+    """The outcome of one transaction of a `LockedDeletion`."""
+
+    released: Sequence[ReleasedLedger] = ()
+    is_last: bool = False
+    unprepared: Sequence[_Ledger] = ()
+    """If there are any, the transaction has changed nothing."""
+
+
+class LockedDeletion:
+    """One call to delete a stream. `lock` is the caller's member of its write lock, which the deletion ends."""
+
+    def __init__(self, tree: RecordTree, paths: LogPaths, ledgers: StreamLedgers, lock: EphemeralNode) -> None:
+        self._tree = tree
+        self._paths = paths
+        self._ledgers = ledgers
+        self._lock = lock
+        self._prepared_ids: set[int] = set()
+        """A ledger is prepared only once. One whose bookies are lost cannot be fenced, but must stay deletable."""
+
+    async def check_sole_user(self) -> None:
+        """Raise `LockError` if another client uses the stream, or the caller has lost the lock. Changes nothing."""
+        await transact(self._tree, self._read_records)
+
+    async def run(self) -> None:
+        """Delete the stream and its ledgers. Raises `StreamNotFoundError`, and the errors of `check_sole_user`."""
+        step_size = MAX_SEGMENTS
+        is_done = False
+        while not is_done:  # each round prepares ledgers, deletes segments, or halves the step
+            try:
+                step = await transact(self._tree, partial(self._delete_next, step_size))
+            except RecordTooLarge:
+                if step_size <= 1:
+                    raise
+                step_size //= 2
+                continue
+            await gather_bounded(self._prepare, step.unprepared, AT_ONCE)
+            obsolete_paths = await delete_released(self._ledgers, self._paths.namespace, step.released)
+            await delete_paths(self._tree, obsolete_paths)
+            is_done = step.is_last
+        await drop_name(self._tree, self._paths)
+
+    async def _read_records(self, tx: TreeTransaction) -> dict[str, Node]:
+        """Return the stream's records apart from its segments, after checking that only the caller uses it."""
+        records = await read_subtree(tx, self._paths)
+        await require_sole_user(tx, self._paths, records, self._lock)
+        if self._paths.version in records:
+            check_layout(records[self._paths.version].data, self._paths)
+        return records
+
+    async def _delete_next(self, step_size: int, tx: TreeTransaction) -> _Step:
+        """Delete the whole stream if it has at most `step_size` segments, and otherwise that many of its oldest."""
+        records = await self._read_records(tx)
+        incarnation = records[self._paths.root].write_id
+        await tx.get(self._paths.truncation(incarnation))  # whoever replaces a segment's ledger also writes this record
+        segment_names = oldest_first(await tx.children(self._paths.segments))
+        if count_segments(segment_names) > step_size:
+            return await self._delete_oldest(tx, segment_names, step_size)
+
+        stream = await _read_contents(tx, self._paths, records)
+        ledgers = await _read_ledgers(self._ledgers, stream.segments, stream.allocated_ledger_id)
+        unprepared = self._unprepared(ledgers)
+        if unprepared:
+            return _Step(unprepared=unprepared)
+        released = [ledger.released for ledger in ledgers]
+        await _delete_records(tx, stream, released)
+        return _Step(released, is_last=True)
+
+    async def _delete_oldest(self, tx: TreeTransaction, segment_names: Sequence[str], count: int) -> _Step:
+        """Delete the `count` oldest segments. If they end within a page, a new page gets the rest of it."""
+        names = _names_holding(segment_names, count)
+        segments = await _read_segments(tx, self._paths, names)
+        ledgers = await _read_ledgers(self._ledgers, segments[:count])
+        unprepared = self._unprepared(ledgers)
+        if unprepared:
+            return _Step(unprepared=unprepared)
+
+        for name in names:
+            tx.delete(self._paths.segment(name))
+        rest_of_page = segments[count:]
+        if rest_of_page:
+            mark = await load_mark(self._tree, self._paths)
+            replace_with_pages(tx, self._paths, mark, old_names=(), segments=rest_of_page)
+        for ledger in ledgers:
+            release(tx, self._paths.namespace, ledger.released)
+        return _Step([ledger.released for ledger in ledgers])
+
+    def _unprepared(self, ledgers: Sequence[_Ledger]) -> list[_Ledger]:
+        return [
+            ledger
+            for ledger in ledgers
+            if not ledger.is_prepared and ledger.released.ledger_id not in self._prepared_ids
+        ]
+
+    async def _prepare(self, ledger: _Ledger) -> None:
+        ledger_id = ledger.released.ledger_id
+        if ledger.needs_fencing:
+            await self._ledgers.fence(ledger_id)
+        if ledger.needs_creator_id:
+            await self._ledgers.add_mark(ledger_id)
+        self._prepared_ids.add(ledger_id)
+
+
+def _names_holding(segment_names: Sequence[str], count: int) -> list[str]:
+    """Return the shortest prefix of a list of segment records that holds at least `count` segments."""
+    names = []
+    held = 0
+    for name in segment_names:
+        if held >= count:
+            break
+        names.append(name)
+        held += count_segments([name])
+    return names
+
+
+# --- many idle streams, without their locks ---
+
+
+class IdleStream(NamedTuple):
+    """A stream that `delete_idle` can delete."""
+
+    contents: StreamContents
+    ledgers: Sequence[ReleasedLedger]
+
+
+@dataclass(frozen=True, slots=True)
+class FoundStreams(Generic[T]):
+    """The result of `find_idle`, which omits the streams that do not exist."""
+
+    idle: Sequence[IdleStream]
+    need_lock: Sequence[LogPaths]
+    confirmation: T
+
+
+async def find_idle(
+    tx: TreeTransaction, ledgers: StreamLedgers, streams: Sequence[LogPaths], confirm: Callable[[], Awaitable[T]]
+) -> FoundStreams[T]:
+    """Sort streams into idle ones and those that only a `LockedDeletion` can delete.
+
+    `confirm` lets the caller check that it still wants to delete them. It runs after the transaction has read their
+    incarnations, so whatever it finds applies to these streams, and not to later ones of the same names.
+    """
+    existing = await _prefetch_records(tx, streams)
+    candidates = []
+    for paths in existing:
+        contents = await _contents_if_idle(tx, paths)
+        if contents is not None:
+            candidates.append(contents)
+
+    async def read_ledgers(stream: StreamContents) -> list[_Ledger]:
+        return await _read_ledgers(ledgers, stream.segments, stream.allocated_ledger_id)
+
+    # These three reads are independent, so they share one round trip.
+    prefetching = tx.prefetch(_released_paths(candidates))
+    reading = gather_bounded(read_ledgers, candidates, AT_ONCE)
+    ledger_lists, confirmation = await both(overlapped(prefetching, reading), confirm())
+
+    idle = []
+    for contents, stream_ledgers in zip(candidates, ledger_lists, strict=True):
+        if all(ledger.is_prepared for ledger in stream_ledgers):
+            idle.append(IdleStream(contents, [ledger.released for ledger in stream_ledgers]))
+    idle_paths = {stream.contents.paths for stream in idle}
+    need_lock = [paths for paths in existing if paths not in idle_paths]
+    return FoundStreams(idle, need_lock, confirmation)
+
+
+async def _prefetch_records(tx: TreeTransaction, streams: Sequence[LogPaths]) -> list[LogPaths]:
+    """Read in two round trips what deleting these streams usually needs, and return the streams that exist."""
+    records = []
+    directories = []
+    for paths in streams:
+        records += [paths.top, paths.root, paths.retired, paths.retired_names]
+        records += [layout.RECEIPTS.below(paths.namespace), released_directory(paths.namespace)]
+        records += [directory.below(paths.namespace) for directory in layout.PER_STREAM_DIRECTORIES]
+        records += [directory.below(paths.root) for directory in layout.STREAM_DIRECTORIES]
+        directories += [paths.top, paths.root, *_stream_directories(paths)]
+    await tx.prefetch(records, directories)
+
+    existing = []
+    dependent_records: list[str] = []  # their paths follow from the first reads
+    for paths in streams:
+        root = await tx.peek(paths.root)
+        if root is None or await tx.peek(paths.segments) is None:
+            continue
+        existing.append(paths)
+        dependent_records += paths.external_records(incarnation=root.write_id)
+        for directory in _stream_directories(paths):
+            names = await tx.children(directory)
+            if len(names) <= MAX_SEGMENTS:
+                dependent_records += [f"{directory}/{name}" for name in names]
+    await tx.prefetch(dependent_records)
+    return existing
+
+
+def _stream_directories(paths: LogPaths) -> list[str]:
+    """Return the children of a stream's root that can have children."""
+    return [directory.below(paths.root) for directory in layout.STREAM_DIRECTORIES if directory.depth != 0]
+
+
+async def _contents_if_idle(tx: TreeTransaction, paths: LogPaths) -> StreamContents | None:
+    """Read a stream, or return None if its records show that deleting it needs its lock."""
+    is_long = count_segments(await tx.children(paths.segments)) > MAX_SEGMENTS
+    has_compaction_ledgers = bool(await tx.children(paths.compaction))
+    version = await tx.peek(paths.version)
+    is_being_renamed = version is None or version.data != LAYOUT_VERSION
+    if is_long or has_compaction_ledgers or is_being_renamed:
+        return None
+
+    records = await read_subtree(tx, paths)
+    is_in_use = bool(_lock_members(records))
+    has_many_records = len(records) > MAX_SEGMENTS
+    if is_in_use or has_many_records:
+        return None
+
+    incarnation = records[paths.root].write_id
+    lacks_truncation_mark = await tx.peek(paths.truncation(incarnation)) is None
+    is_offloaded = await tx.peek(paths.offload(incarnation)) is not None
+    if lacks_truncation_mark or is_offloaded:
+        return None
+
+    try:
+        return await _read_contents(tx, paths, records)
+    except (StreamError, Unsupported):
+        return None  # the deletion under the lock reports the damage for this stream alone
+
+
+def _released_paths(streams: Collection[StreamContents]) -> list[str]:
+    """Return the paths of the records that will track the ledgers of these streams' segments."""
+    paths = []
+    for stream in streams:
+        ledger_ids = [segment.stored_ledger_id for segment in stream.segments]
+        paths += [released_path(stream.paths.namespace, ledger_id) for ledger_id in ledger_ids if ledger_id is not None]
+    return paths
+
+
+async def delete_idle(tx: TreeTransaction, stream: IdleStream) -> None:
+    """Delete an idle stream's records. After the commit, pass its ledgers to `delete_released`."""
+    await _delete_records(tx, stream.contents, stream.ledgers)
+    name_path = stream.contents.paths.top
+    name_record = await tx.peek(name_path)
+    is_plain_directory = name_record is not None and not name_record.data
+    has_nested_streams = [*await tx.children(name_path)] != [layout.STREAM_ROOT]
+    if is_plain_directory and not has_nested_streams:
+        tx.delete(name_path)
+
+
+async def delete_directory_if_empty(tx: TreeTransaction, path: str) -> None:
+    """Delete a directory of streams, such as `orders` once `orders/0` is gone, unless it has data or children."""
+    node = await tx.peek(path)
+    if node is None or node.data:
+        return
+    if not await tx.children(path):
+        await tx.get(path)
+        tx.delete(path)

@@ -1,0 +1,157 @@
+"""Renames a stream (spec streams §10.5).
+
+One transaction moves the stream's records, and deletes the caller's member of its write lock. That fails while another
+client holds or awaits a lock, and leaves no moment between unlocking and moving in which a writer could start. Streams
+with longer names below the old one are not affected.
+
+A stream that one transaction cannot hold is renamed in steps. The first creates an empty stream under the new name, and
+writes both names into the `version` records of both streams, which keeps other clients out of them. The next steps move
+segments, so each segment is always in exactly one stream. The last moves the rest, and restores the `version` record.
+Repeating the call resumes the steps after a crash.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+from ...errors import RecordTooLarge, StreamExistsError
+from ...metadata.transactions import TreeTransaction, transact
+from ...metadata.tree import EphemeralNode, Node, RecordTree
+from . import layout
+from .deletion import oldest_first, require_sole_user
+from .paths import LAYOUT_VERSION, RENAMING, LogPaths
+from .retired_names import is_retired, retire_name
+from .stale_records import drop_name
+from .streams import load_stream, read_subtree
+
+MOVED_AT_ONCE = 1000
+"""The most segment records that one step moves."""
+
+
+class Renaming:
+    """One call to rename a stream. `lock` is the caller's member of the write lock of `source`."""
+
+    def __init__(self, tree: RecordTree, source: LogPaths, target: LogPaths, lock: EphemeralNode) -> None:
+        self._tree = tree
+        self._source = source
+        self._target = target
+        self._lock = lock
+        self._both_names = RENAMING + f"{source.name} {target.name}".encode()
+
+    async def run(self) -> None:
+        """Rename the stream, with its subscribers and settings, or finish an interrupted rename.
+
+        Raises `StreamNotFoundError`, `StreamExistsError`, and `LockError` if another client uses the stream.
+        """
+        version = await self._tree.get(self._source.version, fresh=True)
+        was_interrupted = version is not None and version.data == self._both_names
+        if was_interrupted:
+            await self._finish_in_steps()
+        else:
+            try:
+                await transact(self._tree, self._rename_at_once)
+            except RecordTooLarge:
+                await transact(self._tree, self._begin_steps)
+                await self._finish_in_steps()
+
+        is_nested_in_old_name = self._target.top.startswith(f"{self._source.top}/")
+        if not is_nested_in_old_name:
+            await drop_name(self._tree, self._source)
+
+    async def _rename_at_once(self, tx: TreeTransaction) -> None:
+        await self._claim_new_name(tx)
+        await self._move_segments(tx, await tx.children(self._source.segments))
+        await self._move_other_records(tx)
+
+    async def _begin_steps(self, tx: TreeTransaction) -> None:
+        """Create an empty stream under the new name, and keep other clients out of both streams."""
+        await self._claim_new_name(tx)
+        await self._read_source(tx)
+        for path, data in self._target.records().items():
+            tx.make(path, data)
+        tx.put(self._target.version, self._both_names)
+        tx.put(self._source.version, self._both_names)
+
+        highest_segment = await tx.get(self._source.segments)
+        assert highest_segment is not None
+        tx.put(self._source.segments, highest_segment.data)  # its new version fails a former writer's next change
+
+    async def _finish_in_steps(self) -> None:
+        step_size = MOVED_AT_ONCE
+        is_done = False
+        while not is_done:  # each round moves segments, or halves the step
+            try:
+                is_done = await transact(self._tree, partial(self._next_step, step_size))
+            except RecordTooLarge:
+                if step_size == 1:
+                    raise
+                step_size //= 2
+
+    async def _next_step(self, step_size: int, tx: TreeTransaction) -> bool:
+        """Move the oldest segments, or if there are none, all other records. Return whether the rename is complete."""
+        segment_names = oldest_first(await tx.children(self._source.segments))
+        if not segment_names:
+            await self._move_other_records(tx)
+            return True
+        await self._read_source(tx)
+        await self._move_segments(tx, segment_names[:step_size])
+        return False
+
+    async def _claim_new_name(self, tx: TreeTransaction) -> None:
+        """Check that the new name is free, and end what belongs to the stream only under its old name."""
+        stream = await load_stream(self._tree, self._source)
+        if await tx.get(self._target.root) is not None:
+            raise StreamExistsError(f"stream {self._target.name} already exists")
+
+        await retire_name(tx, self._source)
+        either_name_was_used = stream.retired or await is_retired(self._tree, self._target)
+        if either_name_was_used:
+            tx.make(self._target.reused)  # so that positions in new segments differ from an earlier stream's
+
+        # Deleting the truncation mark fails the truncations and compactions that are in flight. Records with children
+        # are left to the next sweep.
+        for path, directory in self._source.external_records(stream.incarnation).items():
+            if directory.scope is layout.Scope.INCARNATION and not directory.has_nested_children:
+                await tx.get(path)
+                tx.delete(path)
+
+    async def _read_source(self, tx: TreeTransaction) -> dict[str, Node]:
+        """Return the old stream's records apart from its segments. Raises `LockError` if another client uses it."""
+        records = await read_subtree(tx, self._source)
+        await require_sole_user(tx, self._source, records, self._lock)
+        return records
+
+    async def _move_segments(self, tx: TreeTransaction, names: Sequence[str]) -> None:
+        await tx.prefetch(self._source.segment(name) for name in names)
+        for name in names:
+            await _move(tx, self._source.segment(name), self._target.segment(name))
+
+    async def _move_other_records(self, tx: TreeTransaction) -> None:
+        """Move the stream's records apart from its segments, and release the caller's lock."""
+        for path, node in (await self._read_source(tx)).items():
+            await tx.get(path)
+            tx.delete(path)
+            new_path = self._target.root + path.removeprefix(self._source.root)
+            if path == self._source.root:
+                tx.make(new_path, node.data)  # writing an existing root would change its incarnation
+            elif path == self._source.version:
+                tx.put(new_path, LAYOUT_VERSION)
+            elif path != self._lock.path:
+                tx.put(new_path, node.data)
+
+        for directory in layout.PER_STREAM_DIRECTORIES:
+            if directory.scope is layout.Scope.STREAM_NAME:
+                old_path = directory.child_for(self._source.namespace, self._source.name)
+                new_path = directory.child_for(self._target.namespace, self._target.name)
+                await _move(tx, old_path, new_path)
+
+
+async def _move(tx: TreeTransaction, old_path: str, new_path: str) -> None:
+    """Move a record. If it does not exist, delete whatever an earlier stream has left at the new path."""
+    node = await tx.get(old_path)
+    if node is None:
+        tx.delete(new_path)
+    else:
+        tx.put(new_path, node.data)
+        tx.delete(old_path)

@@ -1,0 +1,109 @@
+"""Rewrites the records of completed segments, for truncation, retention and compaction (spec streams §4.4, §10).
+
+A record is deleted and created again instead of updated, because clients cache records by name. None of these changes
+takes the stream's lock. Instead, each applies the stream's truncation mark, and commits only if the mark is unchanged.
+So concurrent changes cannot undo each other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+
+from ...errors import Unsupported
+from ...metadata.transactions import TreeTransaction
+from ...metadata.tree import Check, Create, Delete, Operation
+from ..dlsn import DLSN
+from ..formats.segment import SegmentMetadata, Truncation, encode_segment
+from ..formats.truncation import marked
+from .pages import is_page
+from .paging import create_page, create_pages
+from .paths import LogPaths
+from .truncation_mark import Mark, require_unchanged, store_mark
+
+MARKED_AT_ONCE = 500
+"""The most records that one transaction flags as truncated, even if the store allows more."""
+
+SegmentsByRecord = Mapping[str, list[SegmentMetadata]]
+"""A stream's segments in order, grouped by the name of the record that holds them."""
+
+
+async def flag_truncated(tx: TreeTransaction, paths: LogPaths, mark: Mark, records: SegmentsByRecord) -> None:
+    """Flag the segments before the mark's position as truncated.
+
+    If that takes several commits, the oldest segments go first, so that a crash leaves no gap in the stream.
+    """
+    mark_check = Check(mark.path, mark.version)
+    batch: list[Operation] = []
+    for new_record in _flagged_records(paths, records, mark.before):
+        replacement: list[Operation] = [Delete(new_record.path), new_record]
+        is_full = len(batch) >= 2 * MARKED_AT_ONCE or not tx.limits.fits([mark_check, *batch, *replacement])
+        if batch and is_full:
+            tx.include(mark_check, *batch)
+            await tx.flush()
+            batch = []
+        batch += replacement
+    if batch:
+        tx.include(mark_check, *batch)
+
+
+def overwrite(tx: TreeTransaction, paths: LogPaths, mark: Mark, records: SegmentsByRecord, first_new: int) -> None:
+    """Truncate all of a stream's segments, in the transaction that appends new ones from number `first_new` on.
+
+    The existing segments must be completed. Raises `Unsupported` if their format cannot be truncated.
+    """
+    before = DLSN(first_new, 0, 0)
+    for segments in records.values():
+        if any(segment.truncation is not Truncation.TRUNCATED for segment in marked(segments, before)):
+            raise Unsupported(f"stream {paths.name} has segments of old writers, which cannot be truncated")
+    store_mark(tx, mark.overwritten(first_new))
+    for new_record in _flagged_records(paths, records, before):
+        tx.include(Delete(new_record.path), new_record)
+
+
+def _flagged_records(paths: LogPaths, records: SegmentsByRecord, before: DLSN) -> Iterator[Create]:
+    """Yield the new version of each record that a truncation before this position changes, oldest first."""
+    for name, segments in records.items():
+        first = segments[0]
+        if not first.completed or first.number > before.segment:
+            return
+        flagged = marked(segments, before)
+        if flagged == segments:
+            continue
+        if is_page(name):
+            yield create_page(paths, flagged)
+        else:
+            yield Create(paths.segment(name), encode_segment(flagged[0]))
+
+
+def delete_record(tx: TreeTransaction, paths: LogPaths, mark: Mark, name: str) -> None:
+    """Delete a record of truncated segments whose ledgers are gone.
+
+    The commit fails if the stream or the record is gone. The record may have been moved into a page.
+    """
+    tx.include(Check(mark.path), Delete(paths.segment(name)))
+
+
+def replace_with_pages(
+    tx: TreeTransaction, paths: LogPaths, mark: Mark, old_names: Collection[str], segments: Sequence[SegmentMetadata]
+) -> None:
+    """Delete segment records, and store consecutive completed segments in pages instead.
+
+    The new pages show the truncation in `mark`, and the commit fails if that has changed.
+    """
+    require_unchanged(tx, mark)
+    for name in old_names:
+        tx.include(Delete(paths.segment(name)))
+    tx.include(*create_pages(paths, marked(segments, mark.before)))
+
+
+def replace_with_compacted(
+    tx: TreeTransaction, paths: LogPaths, mark: Mark, old_names: Collection[str], segments: Sequence[SegmentMetadata]
+) -> None:
+    """Delete segment records, and store segments that now have other ledgers in pages instead.
+
+    This writes the mark again, so that a concurrent change which has read the old records fails.
+    """
+    store_mark(tx, mark)
+    for name in old_names:
+        tx.include(Delete(paths.segment(name)))
+    tx.include(*create_pages(paths, segments))

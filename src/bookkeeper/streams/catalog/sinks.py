@@ -1,0 +1,153 @@
+"""Stores and deletes the *markers* of sinks, which name each sink's latest committed batch (spec streams §15.7).
+
+    <namespace>/.sinks/<sink>    the marker (`formats.sink_marker`); empty before the first commit
+      staging                    the sink's runs (`staging`)
+      confirmed                  the run of the last publish whose confirming receipt is pinned
+
+A marker keeps a batch from being stored twice, so it never expires. Maintenance deletes it only once all streams that
+the sink has published to, its *targets*, are gone (spec streams §10.10).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from urllib.parse import quote, unquote
+
+from ...errors import StreamConflictError
+from ...metadata.transactions import TreeTransaction, transact
+from ...metadata.tree import Create, Delete, Node, Operation, RecordTree, TransactionLimits, Write
+from ...metadata.versions import Version
+from ..formats.sink_marker import Marker, State, decode_marker, encode_marker
+from . import layout
+from .paths import LogPaths, completed_name
+from .records import child_names
+from .staging import STAGING, token_path
+
+CONFIRMED = "confirmed"
+
+SEGMENT_BYTES = 200
+COUNTER_BYTES = 30
+MARKER_BYTES = 4096
+"""Upper bounds of the sizes of the records that a publish writes."""
+
+
+def sink_path(namespace: str, sink: str) -> str:
+    """Return the path of a sink's marker."""
+    return f"{layout.SINKS.below(namespace)}/{quote(sink, safe='')}"
+
+
+async def sink_names(tree: RecordTree, namespace: str) -> list[str]:
+    """Return the names of a namespace's sinks in ascending order."""
+    record_names = await child_names(tree, layout.SINKS.below(namespace), fresh=True)
+    return sorted(unquote(name) for name in record_names)
+
+
+async def sink_records(tree: RecordTree, namespace: str) -> dict[str, Node]:
+    """Read the record of every sink, by name."""
+    names = await sink_names(tree, namespace)
+    nodes = await tree.get_many([sink_path(namespace, name) for name in names])
+    return {name: node for name, node in zip(names, nodes, strict=True) if node is not None}
+
+
+def store_marker(tx: TreeTransaction, path: str, marker: Marker) -> None:
+    """Replace a sink's marker, in the transaction that commits what it says."""
+    tx.put(path, encode_marker(marker))
+
+
+async def update_marker(tree: RecordTree, path: str, change: Callable[[Node | None], Marker | None]) -> None:
+    """Replace a marker with the one that `change` returns for the sink's record, unless that is None."""
+
+    async def update(tx: TreeTransaction) -> None:
+        changed = change(await tx.get(path))
+        if changed is not None:
+            store_marker(tx, path, changed)
+
+    await transact(tree, update)
+
+
+async def is_confirmed(tree: RecordTree, path: str, run: str) -> bool:
+    """Return whether a pinned receipt confirms this run's publish already."""
+    node = await tree.get(f"{path}/{CONFIRMED}")
+    return node is not None and node.data == run.encode()
+
+
+async def note_confirmed(tree: RecordTree, path: str, run: str) -> None:
+    """Record that a pinned receipt confirms this run's publish, unless the sink is gone."""
+
+    async def store(tx: TreeTransaction) -> None:
+        if await tx.get(path) is not None:
+            tx.put(f"{path}/{CONFIRMED}", run.encode())
+
+    await transact(tree, store)
+
+
+def fits_one_publish(limits: TransactionLimits, namespace: str, run_path: str, stream_names: list[str]) -> bool:
+    """Return whether one transaction can certainly publish a segment to each of these streams, which may repeat."""
+    longest_name = max(stream_names, key=len)
+    longest_path = LogPaths(namespace, longest_name).segment(completed_name(0))
+    per_segment: list[Operation] = [Create(longest_path, bytes(SEGMENT_BYTES)), Delete(token_path(run_path, 0))]
+    per_stream: list[Operation] = [
+        Write(longest_path, bytes(COUNTER_BYTES)),
+        Write(longest_path, bytes(COUNTER_BYTES)),
+        Write(longest_path, bytes(MARKER_BYTES)),
+    ]
+    return limits.fits(per_segment * len(stream_names) + per_stream * len(set(stream_names)))
+
+
+async def delete_sink(tree: RecordTree, namespace: str, sink: str, expected: Version) -> None:
+    """Delete a sink. Raises `StreamConflictError` if it has a run, or its marker no longer has the expected version."""
+    path = sink_path(namespace, sink)
+
+    async def delete(tx: TreeTransaction) -> None:
+        node = await tx.get(path)
+        if node is None:
+            return
+        if node.version != expected or await _has_runs(tx, path):
+            raise StreamConflictError(f"sink {sink} is in use: stop its query first")
+        await _delete_records(tx, path)
+
+    await transact(tree, delete)
+
+
+async def delete_sink_if_unused(tree: RecordTree, namespace: str, sink: str) -> Marker | None:
+    """Delete a sink without runs that has never published, or whose targets are all gone.
+
+    Return its marker if it had one that is now gone. Raises `StreamMetadataError` if the marker is unreadable.
+    """
+    path = sink_path(namespace, sink)
+
+    async def delete_if_unused(tx: TreeTransaction) -> Marker | None:
+        node = await tx.get(path)
+        if node is None:
+            return None
+        marker = decode_marker(node.data, path) if node.data else None
+        if marker is not None and not await _are_targets_gone(tx, namespace, marker):
+            return None
+        if marker is not None and marker.state is State.PUBLISHING:
+            tx.put(path, b"")  # the publish cannot be finished, and would keep the sink's runs from being collected
+            return marker
+        if await _has_runs(tx, path):
+            return None
+        await _delete_records(tx, path)
+        return marker
+
+    return await transact(tree, delete_if_unused)
+
+
+async def _are_targets_gone(tx: TreeTransaction, namespace: str, marker: Marker) -> bool:
+    """Return whether a sink's targets are known and none exists. The commit then fails if one is created."""
+    target_paths = [f"{namespace}/{name}" for name in marker.targets or ()]
+    await tx.prefetch(target_paths)
+    nodes = [await tx.get(path) for path in target_paths]
+    return bool(nodes) and all(node is None for node in nodes)
+
+
+async def _has_runs(tx: TreeTransaction, path: str) -> bool:
+    return bool(await tx.children(f"{path}/{STAGING}"))
+
+
+async def _delete_records(tx: TreeTransaction, path: str) -> None:
+    """Delete a sink's marker and its children. The commit fails if a run begins."""
+    for name in await tx.children(path):
+        tx.delete(f"{path}/{name}")
+    tx.delete(path)

@@ -1,0 +1,180 @@
+"""Stores the positions of a stream's subscribers (spec streams §11).
+
+    <stream>/subscribers/<id>             the position at which to resume, as text; empty if there is none
+    <stream>/subscribers/<id>/readLock    the lock of the subscriber's reader; its data is empty or "POSITION TXID"
+
+If a subscriber starts at a transaction id, "POSITION TXID" remembers that id until a record is acknowledged: a reader
+that resumes at exactly POSITION skips records with ids below TXID. Java ignores this data.
+
+Java stores the position of the last record read, and rereads that record. We store the position of the next record,
+which Java accepts.
+
+Adding, rewinding and deleting a subscriber each leave a receipt, so that retention keeps the same records after a
+restore of the metadata. Advancing needs none, because an older position only keeps more.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, nullcontext
+from typing import NamedTuple
+
+from ...errors import NotOwnerError, StreamConflictError
+from ...metadata.transactions import TreeTransaction, transact
+from ...metadata.tree import Node, RecordTree
+from ..dlsn import DLSN, stored_text
+from ..errors import SegmentFormatError
+from .locks import LogLock
+from .paths import LogPaths
+from .records import child_names, create_if_missing
+
+NO_MINIMUM = -1
+"""The lowest transaction id of a subscriber that skips no record."""
+
+ReceiptRow = tuple[list[str | int], bool]
+"""A subscriber in a receipt: its stream, name and position, and whether it exists."""
+
+
+class SubscriberChange(NamedTuple):
+    """What a receipt says of a subscriber."""
+
+    subscriber: str
+    position: DLSN | None
+    exists: bool = True
+    write_id: int = 0
+    """The write id of the subscriber's record before the change, or 0 if there was no record."""
+
+    def row(self, stream: str) -> ReceiptRow:
+        """Encode the change for a receipt."""
+        position = "" if self.position is None else stored_text(self.position)
+        return [stream, self.subscriber, position], self.exists
+
+
+WithReceipt = Callable[[SubscriberChange], AbstractAsyncContextManager[object]]
+"""Returns a context that stores a receipt for the change which its block makes."""
+
+
+class StoredSubscribers:
+    """The subscribers of one stream, by name. The stream need not exist yet."""
+
+    def __init__(self, tree: RecordTree, paths: LogPaths, with_receipt: WithReceipt = nullcontext) -> None:
+        self._tree = tree
+        self._paths = paths
+        self._with_receipt = with_receipt
+
+    async def position(self, subscriber: str) -> DLSN | None:
+        """Return a subscriber's position, or None if it has none."""
+        return _decode_position(await self._tree.get(self._paths.subscriber(subscriber), fresh=True))
+
+    async def positions(self) -> dict[str, DLSN | None]:
+        """Return the position of every subscriber."""
+        names = await child_names(self._tree, self._paths.subscribers, fresh=True)
+        nodes = await self._tree.get_many([f"{self._paths.subscribers}/{name}" for name in names])
+        return {name: _decode_position(node) for name, node in zip(names, nodes, strict=True) if node is not None}
+
+    async def receipt_rows(self) -> list[ReceiptRow]:
+        """Return all positions, encoded for the receipt of a truncation."""
+        positions = await self.positions()
+        return [SubscriberChange(name, position).row(self._paths.name) for name, position in positions.items()]
+
+    async def min_txid(self, subscriber: str, position: DLSN) -> int:
+        """Return the lowest transaction id to deliver to a subscriber that resumes at `position`, or `NO_MINIMUM`."""
+        node = await self._tree.get(self._paths.subscriber_lock(subscriber), fresh=True)
+        if node is None:
+            return NO_MINIMUM
+        stored_position, _, txid = node.data.partition(b" ")
+        if stored_position == stored_text(position).encode() and txid.isdigit():
+            return int(txid)
+        return NO_MINIMUM
+
+    async def add(self, subscriber: str) -> None:
+        """Create a subscriber without a position or a receipt, unless it exists."""
+        await create_if_missing(self._tree, self._paths.subscriber(subscriber))
+
+    async def announce(self, subscriber: str) -> None:
+        """Store a receipt for a subscriber that taking its lock has created, unless it has a position by now."""
+        node = await self._tree.get(self._paths.subscriber(subscriber), fresh=True)
+        if node is not None and not node.data:
+            async with self._with_receipt(SubscriberChange(subscriber, None, write_id=node.write_id)):
+                pass
+
+    async def store(
+        self,
+        subscriber: str,
+        position: DLSN,
+        *,
+        expected: DLSN | None = None,
+        forward_only: bool = False,
+        lock: LogLock | None = None,
+        min_txid: int = NO_MINIMUM,
+    ) -> None:
+        """Store a subscriber's position, creating the subscriber if necessary.
+
+        - `expected`: raise `StreamConflictError` unless this is the stored position.
+        - `forward_only`: keep a stored position that is not lower.
+        - `lock`: store it only while this lock is held.
+        - `min_txid`: the lowest transaction id to deliver when the subscriber resumes at this position.
+        """
+        path = self._paths.subscriber(subscriber)
+        lock_path = self._paths.subscriber_lock(subscriber)
+        data = stored_text(position).encode()
+        lock_data = b"%b %d" % (data, min_txid) if min_txid > 0 else b""
+
+        async def store_position(tx: TreeTransaction) -> None:
+            lock_checks = [] if lock is None else await lock.guard()
+            await tx.prefetch([path, lock_path])
+            node = await tx.get(path)
+            stored = _decode_position(node)
+            if forward_only and stored is not None and stored >= position:
+                return
+            if expected is not None and stored != expected:
+                raise StreamConflictError(
+                    f"subscriber {subscriber} of stream {self._paths.name} is not at the expected position"
+                )
+
+            retains_more_records = stored is None or position < stored
+            if retains_more_records:
+                write_id = 0 if node is None else node.write_id
+                await tx.hold(self._with_receipt(SubscriberChange(subscriber, position, write_id=write_id)))
+            tx.include(*lock_checks)
+            tx.put(path, data)
+            lock_directory = await tx.peek(lock_path)
+            if lock_directory is not None and lock_directory.data != lock_data:
+                tx.put(lock_path, lock_data)
+
+        await transact(self._tree, store_position)
+
+    async def rewind_segment(self, number: int) -> None:
+        """Move the subscribers that are in a segment back to its start, before a new segment reuses its number."""
+        start = DLSN(number, 0, 0)
+        for subscriber, position in (await self.positions()).items():
+            if position is not None and start < position <= start.next_segment():
+                await self.store(subscriber, start)
+
+    async def delete(self, subscriber: str) -> None:
+        """Delete a subscriber if it exists. Raises `NotOwnerError` while it has a reader."""
+        path = self._paths.subscriber(subscriber)
+        lock_path = self._paths.subscriber_lock(subscriber)
+
+        async def delete_subscriber(tx: TreeTransaction) -> None:
+            await tx.prefetch([path, lock_path], [lock_path])
+            node = await tx.peek(path)
+            if node is None:
+                return
+            if await tx.children(lock_path):
+                raise NotOwnerError(f"subscriber {subscriber} of {self._paths.name} has an open reader")
+            change = SubscriberChange(subscriber, None, exists=False, write_id=node.write_id)
+            await tx.hold(self._with_receipt(change))
+            tx.delete(lock_path)
+            tx.delete(path)
+
+        await transact(self._tree, delete_subscriber)
+
+
+def _decode_position(node: Node | None) -> DLSN | None:
+    if node is None or not node.data:
+        return None
+    try:
+        return DLSN.parse(node.data.decode("latin-1")).tagged(None)
+    except SegmentFormatError:
+        return DLSN(0, 0, 0)  # unreadable: deliver everything again rather than skip a record

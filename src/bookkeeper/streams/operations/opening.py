@@ -1,0 +1,269 @@
+"""Opens the writers and readers of streams (spec streams §15.6)."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TypeVar
+
+from ...client.opening import Opening
+from ...errors import (
+    IncorrectParameterError,
+    LockError,
+    MetadataStoreError,
+)
+from ...runtime.waiting.backoff import Backoff, Pauses
+from ..catalog.paths import LogPaths
+from ..catalog.subscribers import NO_MINIMUM
+from ..dlsn import DLSN
+from ..formats.records import END_TXID
+from ..formats.segment import SegmentMetadata
+from ..maintenance import recover_abandoned
+from ..policies.writing import WritePolicy
+from ..reading.locks import ReaderLocks
+from ..reading.reader import EARLIEST, StreamReader
+from ..reading.starts import Start, checked_position
+from ..reading.subscriptions import Subscriptions
+from ..subscriber_receipts import subscribers_of
+from ..writing.arguments import checked_value
+from ..writing.writer import StreamWriter
+from .management import Management
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+STANDBY_BACKOFF = Backoff(first=0.2, longest=2.0)
+
+
+class WritersAndReaders(Management):
+    """The operations that write or read records, or take a stream over as a writer does."""
+
+    def open_writer(
+        self,
+        name: str,
+        *,
+        policy: WritePolicy | None = None,
+        create: bool = False,
+        lock_timeout: float | None = 30.0,
+        keyed: bool = False,
+        reopen: bool = False,
+        reopen_timeout: float | None = 300.0,
+        ignore_topic: bool = False,
+        encoded: bool = False,
+    ) -> Opening[StreamWriter]:
+        """Become the exclusive writer of a stream. Await the result or use it in `async with`.
+
+        - `policy`: batching, visibility and rolling. Default: the policy stored by `set_policy`, else `WritePolicy()`.
+        - `create`: create the stream if it does not exist.
+        - `lock_timeout`: seconds to wait for another writer to leave. None waits indefinitely, also through outages
+          of the metadata store.
+        - `keyed`: require the record format with keys and headers. An empty stream is switched to that format.
+        - `reopen`: survive bookie and metadata outages by recovering the segment and resending what was not stored,
+          in order and without duplicates. The writer still fails if another one takes the stream over.
+        - `reopen_timeout`: stop retrying after this many seconds without progress; None retries indefinitely.
+        - `ignore_topic`: as for `create`.
+        - `encoded`: on a keyed stream, payloads without `key` are encoded records, such as another keyed stream's
+          `Record.payload`. By default they are values, and one that readers would take for such a record is refused.
+
+        The previous writer is fenced and its segment recovered first. Raises `NotOwnerError`, whose `owner` names the
+        current writer; `StreamNotFoundError`; `TopicExistsError` if `create` would take a topic's name.
+        """
+
+        async def attempt() -> StreamWriter:
+            retry_seconds = _retry_seconds(reopen, reopen_timeout)
+            if create:
+                await self.create(name, exist_ok=True, ignore_topic=ignore_topic)
+            self.context.check_writable()
+            stream = await self._to_open(name)
+            if keyed:
+                await stream.settings.require_keyed()
+            lock = await stream.writer_lock(lock_timeout)
+            writer = await stream.open_writer(
+                lock, lambda stored: stored.for_writer(policy), reopen_timeout=retry_seconds
+            )
+            payloads_are_values = writer.core.keyed and not encoded
+            if payloads_are_values:
+                writer.core.check_payload = checked_value
+            self._guards.attach(stream, writer)
+            return writer
+
+        return Opening(self._retry_as_standby(attempt, lock_timeout), "Namespace.open_writer")
+
+    def open_reader(
+        self,
+        name: str,
+        start: Start | None = None,
+        *,
+        until: DLSN | str | None = None,
+        tail: bool = True,
+        idle_timeout: float | None = None,
+        ignore_truncation: bool = False,
+        subscriber: str | None = None,
+        exclusive: bool = False,
+        lock_timeout: float | None = 30.0,
+        skip_truncated: bool = False,
+        default_start: Start = EARLIEST,
+        skip_lost: bool = False,
+        recover_abandoned: bool = True,
+    ) -> Opening[StreamReader]:
+        """Open a reader. Await the result or use it in `async with`. The start is resolved before it returns.
+
+        - `start`: `EARLIEST`, `LATEST`, a position or its text, a `SequenceId`, a `TxId`, a datetime, or any other
+          start of `topics.read`, such as -10 or `"1h ago"`. None: the subscriber's stored position, else
+          `default_start`. A position beyond the end omits all records before it, including those appended later.
+        - `until`: stop before this position.
+        - `tail`: wait for new records at the end of the stream.
+        - `idle_timeout`: raise `IdleReaderError` after this many seconds without a record.
+        - `ignore_truncation`: also read truncated records whose ledgers still exist.
+        - `subscriber`: the name under which `ack` stores the position. A subscriber has one reader at a time, and
+          retention keeps its unread records.
+        - `exclusive`: keep out other readers that pass `exclusive=True`.
+        - `lock_timeout`: seconds to wait for another reader to leave; None waits indefinitely.
+        - `skip_truncated`: continue after truncated records instead of raising `TruncatedError`. From a stale
+          position, continue at the first new record.
+        - `default_start`: where a subscriber without a stored position starts, such as `LATEST`. Stored at once.
+          A time or `TxId` that the stream has not reached still applies on resuming, but `position` and `lag` omit it.
+        - `skip_lost`: continue after entries that no bookie can ever serve again, and list them in `reader.skipped`.
+          An outage still raises.
+        - `recover_abandoned`: complete a dead writer's segment if its last records are hidden. With False the reader
+          changes nothing, and sees them after the next `maintain` or writer.
+
+        Raises `StreamNotFoundError`, `TruncatedError`, `StalePositionError`; `SegmentFormatError` or `WrongTypeError`
+        for an invalid position; `NotOwnerError`, whose `owner` names the reader that holds the lock.
+        """
+        needs_locks = exclusive or subscriber is not None
+        may_recover = recover_abandoned and self.context.federation is None
+
+        async def attempt() -> StreamReader:
+            stream = await self._to_open(name)
+            await self._guards.note_reader(stream)
+            locks = ReaderLocks(subscribers_of(self.context, name), subscriber) if needs_locks else None
+            reader = StreamReader(
+                stream.segments,
+                default_start if start is None else start,
+                until=None if until is None else checked_position(until),
+                tail=tail,
+                idle_timeout=idle_timeout,
+                ignore_truncation=ignore_truncation,
+                right=locks,
+                skip_truncated=skip_truncated,
+                catalog=stream.history,
+                skip_lost=skip_lost,
+                abandoned=stream.abandoned() if may_recover else None,
+            )
+            try:
+                if locks is not None:
+                    for directory in _read_lock_directories(stream.paths, subscriber, exclusive=exclusive):
+                        await locks.take(self.context.new_lock(directory), lock_timeout)
+                    locks.validate_with(reader._check_history)
+                if subscriber is None:
+                    await reader._resolve()
+                else:
+                    await self._start_subscriber(reader, name, subscriber, resume=start is None)
+            except BaseException:
+                await reader.close()
+                raise
+            return reader
+
+        standby_timeout = lock_timeout if needs_locks else 0
+        return Opening(self._retry_as_standby(attempt, standby_timeout), "Namespace.open_reader")
+
+    async def _start_subscriber(self, reader: StreamReader, name: str, subscriber: str, *, resume: bool) -> None:
+        """Find the position at which a subscriber's reader starts, and store it if the subscriber is new.
+
+        With `resume`, the caller has given no start, so the subscriber's stored position applies if it has one.
+        """
+        subscribers = subscribers_of(self.context, name)
+        has_explicit_start = not resume and reader.position != EARLIEST
+        if has_explicit_start:
+            await reader._resolve()
+            await subscribers.announce(subscriber)
+            return
+
+        stored = await subscribers.position(subscriber)
+        min_txid = NO_MINIMUM
+        if resume and stored is not None:
+            reader.position = stored
+            min_txid = await subscribers.min_txid(subscriber, stored)
+        await reader._resolve(min_txid)
+        has_not_started = stored is None or stored == EARLIEST
+        if has_not_started:
+            await reader.ack()  # both ends of the stream may move before the first ack
+
+    async def _retry_as_standby(self, attempt: Callable[[], Awaitable[T]], lock_timeout: float | None) -> T:
+        """Open a writer or reader with `attempt`. If `lock_timeout` is None, also wait through metadata outages."""
+        pauses = Pauses(STANDBY_BACKOFF)
+        while True:
+            try:
+                return await attempt()
+            except (LockError, MetadataStoreError) as error:
+                waits_indefinitely = lock_timeout is None
+                if not waits_indefinitely or self._closed:
+                    raise
+                self.context.ledgers.check_open()
+                log.warning("still waiting for the lock: %s", error)
+                await asyncio.sleep(pauses.next())
+
+    def subscriptions(self, name: str) -> Subscriptions:
+        """Return access to a stream's subscribers and their positions. Raises `InvalidStreamNameError`."""
+
+        async def segments_near(position: DLSN | None) -> Sequence[SegmentMetadata]:
+            stream = await self._stream(name)
+            return await stream.history.near(position)
+
+        return Subscriptions(subscribers_of(self.context, name), segments_near)
+
+    async def seal(self, name: str, *, lock_timeout: float | None = 30.0) -> None:
+        """Seal a stream permanently, waiting up to `lock_timeout` seconds for its writer to leave. Idempotent.
+
+        Later appends raise `EndOfStreamError`, and so do tailing readers that reach the end of the stream. This call
+        raises the same errors as `open_writer`.
+        """
+        stream = await self._stream(name)
+        is_sealed = stream.records.max_txid.value == END_TXID
+        if is_sealed:
+            return
+        async with self.open_writer(name, lock_timeout=lock_timeout) as writer:
+            if writer.last_txid != END_TXID:  # another client may have sealed it meanwhile
+                await writer.mark_end()
+
+    async def recover(self, name: str, *, lock_timeout: float | None = 30.0, drop_missing: bool = False) -> None:
+        """Complete the segments that a failed writer left open. `open_writer` does this automatically.
+
+        - `lock_timeout`: seconds to wait for the stream's write lock.
+        - `drop_missing`: remove open segments whose ledgers do not exist, giving up any records they had.
+
+        Raises the same errors as `open_writer`, and `StreamStateError` if a ledger is missing without `drop_missing`.
+        """
+        stream = await self._writable(name)
+        await stream.recover(lock_timeout, drop_missing=drop_missing)
+
+    async def recover_abandoned(self, name: str) -> bool:
+        """Make the last acknowledged records of a dead writer visible, and return whether there were any.
+
+        Readers and `maintain` do this automatically. This method acts only if records stay invisible for two seconds,
+        so unlike `recover` it never fences a live writer that has lost its lock. Both methods raise the same errors.
+        """
+        return await recover_abandoned(self.context, name)
+
+
+def _retry_seconds(reopen: bool, reopen_timeout: float | None) -> float:
+    """Return how long a writer retries after a failure, given these two arguments of `open_writer`."""
+    if reopen_timeout is not None and not reopen_timeout >= 0:  # which also refuses NaN
+        raise IncorrectParameterError(f"reopen_timeout must be at least 0 or None, not {reopen_timeout}")
+    if not reopen:
+        return 0.0
+    return math.inf if reopen_timeout is None else reopen_timeout
+
+
+def _read_lock_directories(paths: LogPaths, subscriber: str | None, *, exclusive: bool) -> list[str]:
+    """Return the locks that a reader must hold, in the order in which it takes them."""
+    directories = []
+    if exclusive:
+        directories.append(paths.read_lock)
+    if subscriber is not None:
+        directories.append(paths.subscriber_lock(subscriber))
+    return directories

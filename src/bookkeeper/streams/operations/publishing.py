@@ -1,0 +1,133 @@
+"""Stages ledgers outside a stream, and publishes them as its segments exactly once (spec streams §15.7)."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import AsyncGenerator, Mapping, Sequence
+
+from ...errors import (
+    BookKeeperError,
+)
+from ..catalog.naming import stream_name
+from ..catalog.sinks import sink_names, sink_path
+from ..catalog.staging import begin_run, open_run, run_path
+from ..formats.sink_marker import Marker, PublishKey
+from ..publishing.collecting import LOST_AFTER, Collected, Collector
+from ..publishing.drafts import SegmentDraft
+from ..publishing.publisher import Published, Publisher
+from ..publishing.removal import delete_sink
+from ..publishing.staged import Staging
+from .policies import Policies
+
+log = logging.getLogger(__name__)
+
+
+class Publishing(Policies):
+    """The operations of sinks."""
+
+    async def stage(self, sink: str, epoch: int, *, query: str | None = None, run: str | None = None) -> Staging:
+        """Start a staging run: a set of ledgers to be appended to streams together, as batch `epoch` of a sink.
+
+        - `query`: identifies the query that owns the sink.
+        - `run`: a unique alphanumeric name; callers that pass the same name join the same run. Default: a random name.
+
+        Raises `StagingLostError` if the named run has ended.
+        """
+        is_named_by_caller = run is not None
+        if run is None:
+            run = Publisher(self.context).new_run()
+        path = run_path(sink_path(self.path, sink), epoch, run)
+        now = await self.context.ledgers.clock.bounds()
+        await begin_run(self.context.tree, path, query, now.latest, exist_ok=is_named_by_caller)
+        return await self.join_staging(path)
+
+    async def give_up_staging(self, sink: str, path: str) -> None:
+        """Abandon a sink's staged write unless it was committed, and delete its uncommitted ledgers. Idempotent."""
+        await Collector(self.context).end_run(sink, path)
+
+    async def last_published(self, sink: str) -> Marker | None:
+        """Return the metadata of a sink's latest commit, even if unfinished, or None. Raises `StreamMetadataError`."""
+        marker, _ = await Publisher(self.context).load(sink)
+        return marker
+
+    async def sinks(self) -> AsyncGenerator[str, None]:
+        """Yield in ascending order the names of the sinks: the identities under which jobs publish segments."""
+        for name in await sink_names(self.context.tree, self.path):
+            yield name
+
+    async def delete_sink(self, sink: str, *, lock_timeout: float | None = 30.0) -> None:
+        """Forget a sink whose job will never run again. Its published records stay, and its staging runs are abandoned.
+
+        A batch that the job repeats afterwards is stored twice. An interrupted commit is finished first, with
+        `lock_timeout` and the errors of `publish_segments`. Raises `IncorrectParameterError` for an unknown sink, and
+        `StreamConflictError` if the sink is written meanwhile.
+        """
+        self.context.check_writable()
+        await delete_sink(self.context, sink, lock_timeout)
+
+    async def join_staging(self, path: str) -> Staging:
+        """Join another process's staging run, to write ledgers for it. Raises `StagingLostError` if it has ended."""
+        await open_run(self.context.tree, path)
+        context = self.context
+        return Staging(context.tree, context.runtime, path, context.ledgers_of, context.ledgers.clock, self.codec)
+
+    async def publish_segments(
+        self,
+        drafts: Mapping[str, Sequence[SegmentDraft]],
+        key: PublishKey | None = None,
+        *,
+        staging: Staging | str | None = None,
+        reset: bool = False,
+        supersede: bool = False,
+        force: bool = False,
+        lock_timeout: float | None = 30.0,
+    ) -> Published:
+        """Append closed ledgers to streams as segments, all or none and exactly once.
+
+        - `drafts`: the new segments of each stream, in order. If empty, the call only records the `key`.
+        - `key`: a sink name and batch number (epoch) that make the call idempotent. Without a key, a repeated call is
+          recognised only while its segments are in the stream.
+        - `staging`: the `Staging` that tracks the ledgers, or its path. Its ledgers not in `drafts` are deleted.
+        - `reset`: let another query take the sink over with its own epochs. A key without a query id may then also
+          repeat an epoch with another fingerprint, or use a lower epoch.
+        - `supersede`: atomically truncate the streams' existing records. `purge` or `truncate` deletes their ledgers.
+        - `force`: with `supersede`, also truncate records that a subscriber has not acknowledged.
+        - `lock_timeout`: seconds to wait for each stream's writer to leave; None waits indefinitely.
+
+        Segments without transaction ids get the current time, or the stream's highest id if that is higher. A publish
+        too large for one metadata transaction becomes visible in parts; after a crash, the sink's next publish or
+        `collect_staged` finishes it.
+
+        After `ServiceUnavailable` the outcome is unknown: repeat the call with the same key. Raises without publishing:
+        `EpochConflictError`, `TxidOrderError`, `EndOfStreamError`, `NotOwnerError`, `StagingLostError`,
+        `StreamNotFoundError`, `SegmentLimitError`, `IncorrectParameterError` (a ledger differs from its draft),
+        `RecordTooLarge` (too many segments without a key or with `supersede`), `Unsupported` (old segments that cannot
+        be truncated), `UnsafeOperationError` (unacknowledged records without `force`).
+        """
+        canonical_drafts = {}
+        for name, stream_drafts in drafts.items():
+            canonical_drafts[stream_name(name)] = tuple(stream_drafts)
+        staging_path = staging if staging is None or isinstance(staging, str) else staging.path
+        published = await Publisher(self.context).publish(
+            canonical_drafts,
+            key,
+            staging_path,
+            reset=reset,
+            lock_timeout=lock_timeout,
+            supersede=supersede,
+            force=force,
+        )
+        if key is not None:
+            try:
+                await Collector(self.context).collect_sink(key.sink)
+            except BookKeeperError as error:
+                log.warning("sink %s: could not delete unpublished ledgers: %s", key.sink, error)
+        return published
+
+    async def collect_staged(self, *, lost_after: float = LOST_AFTER, lock_timeout: float | None = 30.0) -> Collected:
+        """Finish interrupted `publish_segments` calls, and delete the uncommitted ledgers that jobs have abandoned.
+
+        A job's ledgers count as abandoned after `lost_after` seconds without a heartbeat. Raises `NotOwnerError` if a
+        writer holds a target stream for longer than `lock_timeout` seconds.
+        """
+        return await Collector(self.context, lost_after).collect(lock_timeout)
