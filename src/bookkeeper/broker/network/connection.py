@@ -1,9 +1,11 @@
-"""One client connection: framing, authentication, the order of responses, and flow control (spec broker §7).
+"""One client connection: framing, the order of responses, and flow control (spec broker §7).
 
 Requests start in order, and their responses leave in order. Produce requests overlap with later ones, and consecutive
 offset queries with each other. Any other request blocks the connection until it has its response, as in Kafka. A
 request that has arrived whole is served even if the client has gone, because a producer with `acks=0` closes without
 waiting.
+
+A request may also wait for memory, for its client's turn on the event loop, or for the end of a quota's throttling.
 """
 
 from __future__ import annotations
@@ -12,35 +14,31 @@ import asyncio
 import logging
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from struct import Struct
 from typing import Any, cast
 
-from ...bookie.stats import OpStats
 from ...errors import BookKeeperError
-from ...runtime import Runtime, TaskScope
+from ...runtime import TimerHandle
 from ...security.handshake import printable
-from ...security.tls import TlsContext, describe
+from ...security.tls import describe
 from ...security.transport import TlsTransport
-from ..access.authorizer import Access, Authorizer
-from ..access.sasl import Authentication, Users
-from ..config import MIB, BrokerConfiguration, Listener
-from ..encoding import wire
+from ..access.authorizer import Access
+from ..clients.accounts import UNAUTHENTICATED, Account, Client
+from ..config import MIB, Listener
 from ..encoding.codec import ELEMENTS_AT_ONCE, Decoder, LargeMessage
 from ..errors import CloseConnection, Code, KafkaError
-from ..memory import Pool
-from ..principals import ANONYMOUS, MappingRules, subject_name
+from ..principals import ANONYMOUS
+from .login import Login
 from .messages import KEYS, VERSIONS, Api, Message, Request, find_api
 from .pacing import run_paced
+from .received import SMALL_REQUEST, ReceivedBytes
 from .refresh import ForcedRefresh
 from .response_limit import ResponseLimit
+from .service import Reply, Service, Work
 
 log = logging.getLogger(__name__)
-
-SMALL_REQUEST = 64 << 10
-"""Requests up to this size need no memory from the pool. It is also the limit before authentication."""
 
 MAX_OTHER_REQUEST = 16 * MIB
 """The limit for requests other than Produce."""
@@ -54,59 +52,39 @@ STALL_SECONDS = 30.0
 HOLD_SECONDS = 5.0
 """While a memory pool is exhausted: the timeout for receiving a request, and for a response that makes no progress."""
 
+MAX_THROTTLE_MS = (1 << 31) - 1
+"""The most that a response can announce."""
+
 _HEADER = Struct(">ihh4s")
 """Size of the rest, API key, version and correlation id."""
 
 _SIZE_BYTES = 4
-_PRODUCE, _API_VERSIONS = KEYS["Produce"], KEYS["ApiVersions"]
+_TLS_HANDSHAKE = 0x1603
+"""The first two bytes that a TLS client sends."""
+
+_PRODUCE = KEYS["Produce"]
+_API_VERSIONS = KEYS["ApiVersions"]
+_HEARTBEATS = KEYS["Heartbeat"], KEYS["ConsumerGroupHeartbeat"]
+"""APIs that never wait for a turn, because a late one ends a member's session."""
 _LONG_POLLS = "Fetch", "JoinGroup", "SyncGroup"
 """APIs whose requests are cancelled when the client disconnects."""
+_BEFORE_LOGIN = "ApiVersions", "SaslHandshake", "SaslAuthenticate"
 _API_KEYS = [{"api_key": KEYS[name], "min_version": low, "max_version": high} for name, (low, high) in VERSIONS.items()]
 
-Handler = Callable[[Request[Any]], Awaitable[Message]]
-Reply = Callable[[Message | CloseConnection | None], None]
-"""Ends a request with a response, by closing the connection, or with None silently."""
-
-
-@dataclass(slots=True)
-class Service:
-    """The handlers, memory pools, limits and statistics that all connections of a broker share."""
-
-    runtime: Runtime
-    config: BrokerConfiguration
-    handlers: Mapping[str, Handler]
-    produce: Callable[[Request[Any], Reply], Callable[[], Awaitable[None]] | None]
-    """Starts a Produce request. For a large one, it returns a function that does the remaining work."""
-    receiving: Pool
-    """The bytes of large requests that have arrived, until the requests have started."""
-    producing: Pool
-    """Batches, from the start of their request until its response."""
-    sending: Pool
-    """Records that fetches have collected, and responses that clients have not read."""
-    tasks: TaskScope
-    max_connections: int
-    authorizer: Authorizer
-    mapping_rules: MappingRules
-    tls: TlsContext | None = None
-    users: Users | None = None
-    connections: dict[Connection, None] = field(default_factory=dict)
-    requests: dict[str, OpStats] = field(default_factory=lambda: {name: OpStats() for name in VERSIONS})
-    rejected: dict[str, int] = field(default_factory=dict)
-    """Connections that the broker closed, by reason."""
-    overdrawing: Connection | None = None
-    """The one connection that reads on while `receiving` is exhausted, so that some request is always completed."""
-    failed_over_at: float = -math.inf
-    """When the partitions of a vanished broker last moved."""
-    awaits_revocations: bool = False
-    """Whether the ACLs and users are those of a restored backup, so that no client may connect."""
+_Decoded = tuple[Api, str, Message]
+"""The API, client id and body of a request."""
 
 
 @dataclass(slots=True, eq=False)
 class _Pending:
+    """A request that has started, and whose response has not been written."""
+
     api: Api
     correlation_id: bytes
     started: float
+    account: Account
     response: list[bytes] | None = None
+    """The encoded response once it is ready. It is empty for a request that gets none."""
 
 
 def _is_offset_query(api: Api, body: Message) -> bool:
@@ -124,92 +102,112 @@ class Connection(asyncio.Protocol):
 
     def __init__(self, service: Service, listener: Listener) -> None:
         self._service = service
+        self._scheduler = service.scheduler
         self._listener = listener
+        self._now = service.runtime.now
+        self._soon = asyncio.get_running_loop().call_soon
         self._transport: asyncio.Transport | None = None
         self._host = ""
         self._established = False
         """Whether TLS, if any, is set up."""
-        self._authenticated = False
+        self._closing = False
+        """Whether no further request may start."""
+        self._lost = False
+        """Whether the socket is closed. Requests that have arrived whole are still served."""
+
+        self._login = Login(service, listener)
         self._access = Access(service.authorizer, ANONYMOUS, "")
-        self._sasl: Authentication | None = None
-        self._bare_tokens = False
-        """Whether SASL tokens come without a request header, as after version 0 of the handshake."""
-        self._chunks: list[bytes] = []
-        self._at = 0
-        """The consumed bytes of the first chunk."""
-        self._buffered = self._received = 0
+        self._account: Account | None = None
+        """The account of the latest request."""
+        self._client_id: str | None = None
+        """The client id for which that account was chosen, or None if the next request must choose again."""
+
+        self._received = ReceivedBytes()
+        self._total_received = 0
+        self._reading = True
         self._needed = 0
         """The size of the next request as far as it is known, or 0 until that request may start."""
         self._reserved = 0
         """The bytes of the next request that are charged to the `receiving` pool."""
+        self._unchecked_size = min(SMALL_REQUEST, service.config.socket_request_max_bytes)
+        """Any request may have this size."""
+        self._decoded: _Decoded | None = None
+        """The next request, if it was decoded before it could start."""
+
+        self._pending: deque[_Pending] = deque()
+        self._processing = False
+        self._blocking: asyncio.Task[None] | None = None
+        """The task of a request that must end before the next one starts."""
+        self._blocking_is_long_poll = False
+        self._queries = 0
+        """The number of offset queries in flight. No other request starts meanwhile."""
+        self._large_messages = 0
+        """The number of messages being decoded or encoded incrementally. No request starts meanwhile."""
+        self._unmute_timer: TimerHandle | None = None
+        """Set while a quota throttles the connection. No request starts meanwhile."""
+        self._muted_until = -math.inf
+
+        self._writable = True
         self._unsent = 0
         """The bytes of unsent responses that are charged to the `sending` pool."""
         self._unsent_since = 0.0
         self._response_limit = ResponseLimit(service.config.fetch_max_bytes)
-        self._pending: deque[_Pending] = deque()
-        self._blocking: asyncio.Task[None] | None = None
-        self._queries = 0
-        """The number of offset queries in flight. No other request starts meanwhile."""
-        self._decoded: tuple[Api, str, Message] | None = None
-        """The API, client id and body of the next request, if it was decoded before it could start."""
-        self._coding = 0
-        """The number of messages being decoded or encoded incrementally. No request starts meanwhile."""
-        self._reading = self._writable = True
-        self._closing = self._processing = self._lost = self._polling = False
-        self._unchecked_size = min(SMALL_REQUEST, service.config.socket_request_max_bytes)
-        """Any request may have this size."""
-        self._is_due = False
-        """Whether a callback will send the finished responses and start further requests."""
-        self._soon = asyncio.get_running_loop().call_soon
-        self._opened_at = self._active_at = service.runtime.now()
+        self._flush_is_scheduled = False
+
+        self._opened_at = self._now()
+        self._active_at = self._opened_at
         self._refresh = ForcedRefresh(self._opened_at)
-        self._progress = (0, 0), self._opened_at
-        """The bytes received and the bytes unsent at the last check, and when they last changed."""
+        self._transferred = (0, 0)
+        """The bytes received and the bytes unsent at the last check of the deadlines."""
+        self._transferred_at = self._opened_at
+        """When that check last found a change."""
 
     # --- life cycle ---
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        first, service = self._transport is None, self._service
+        """Called by the event loop with the socket, and on a TLS listener again after the handshake."""
+        is_new_socket = self._transport is None
         self._transport = cast(asyncio.Transport, transport)
-        if first:
-            self._host = (transport.get_extra_info("peername") or [""])[0]
-            if len(service.connections) >= service.max_connections:
-                self._abort("limit", f"the broker has {service.max_connections} connections (max.connections)")
+        if is_new_socket:
+            peer = transport.get_extra_info("peername")
+            self._host = peer[0] if peer else ""
+            if not self._accept():
                 return
-            if service.awaits_revocations:
-                self._abort("restore", "the restored ACLs and users wait for `bookkeeper metadata roll-forward`")
-                return
-            service.connections[self] = None
             if self._listener.tls:
-                assert service.tls is not None
-                self._transport = TlsTransport(self._transport, service.tls.current(), self)
+                assert self._service.tls is not None
+                self._transport = TlsTransport(self._transport, self._service.tls.current(), self)
                 return
         self._established = True
         if not self._listener.sasl:
             try:
-                self._log_in(self._certificate_user(transport))
+                self._login.without_sasl(transport)
             except ValueError as error:
-                self._abort("authentication", str(error))
+                self._reject("authentication", str(error))
+            self._apply_login()
 
-    def _certificate_user(self, transport: asyncio.BaseTransport) -> str:
-        """Return the user name for ACL checks on a listener without SASL. It comes from the client's TLS certificate,
-        and is ANONYMOUS without one, or if there are neither ACLs nor super users. Raises `ValueError`."""
-        if self._listener.tls and (self._service.authorizer.enabled or self._service.authorizer.super_users):
-            certificate = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
-            if certificate is not None:
-                return self._service.mapping_rules.user(subject_name(certificate))
-        return ANONYMOUS
+    def _accept(self) -> bool:
+        """Add the connection to the broker's, or abort it and return False."""
+        service = self._service
+        if len(service.connections) >= service.max_connections:
+            self._reject("limit", f"the broker has {service.max_connections} connections (max.connections)")
+            return False
+        if service.awaits_revocations:
+            self._reject("restore", "the restored ACLs and users wait for `bookkeeper metadata roll-forward`")
+            return False
+        service.connections[self] = None
+        return True
 
-    def _log_in(self, user: str | None) -> None:
-        """Mark the connection as authenticated as `user`. Does nothing if `user` is None (SASL is unfinished)."""
-        if user is not None:
-            self._authenticated, self._access = True, Access(self._service.authorizer, user, self._host)
+    def _apply_login(self) -> None:
+        """Once the client has authenticated, give later requests its user's permissions and account."""
+        if self._login.user is not None:
+            self._access = Access(self._service.authorizer, self._login.user, self._host)
+            self._client_id = None
 
     def connection_lost(self, exc: Exception | None) -> None:
         if exc is not None and not self._established:
             self._note_rejection("tls", describe(exc))
         self._lost = True
-        if self._blocking is not None and self._polling:
+        if self._blocking is not None and self._blocking_is_long_poll:
             self._blocking.cancel()
             self._blocking = None
             if self._pending:
@@ -218,13 +216,19 @@ class Connection(asyncio.Protocol):
         self._flush()
 
     def _release(self) -> None:
+        """Free all that the connection holds, after its socket has closed and its last request has ended."""
         service = self._service
         service.connections.pop(self, None)
-        self._chunks, self._buffered = [], 0
+        self._received.clear()
         self._pending.clear()
-        for pool in (service.receiving, service.producing):
-            pool.forget(self._process)
+        service.receiving.forget(self._process)
+        service.producing.forget(self._process)
         self._unreserve()
+        if self._unmute_timer is not None:
+            self._unmute_timer.cancel()
+        if self._account is not None:
+            service.accounts.disconnect(self._account)
+            self._account = None
 
     def close(self) -> None:
         """Start no further requests, and close the connection after the responses to earlier ones."""
@@ -232,6 +236,7 @@ class Connection(asyncio.Protocol):
         self._flush()
 
     def abort(self) -> None:
+        """Close the connection at once, without its pending responses."""
         self._closing = True
         if self._lost:
             self._release()
@@ -244,13 +249,16 @@ class Connection(asyncio.Protocol):
             self._closing = True
             self._service.runtime.network.reset(self._transport)
 
-    def _abort(self, reason: str, detail: str) -> None:
+    def _reject(self, reason: str, detail: str) -> None:
         self._note_rejection(reason, detail)
         self.abort()
 
     def _note_rejection(self, reason: str, detail: str) -> None:
-        count = self._service.rejected[reason] = self._service.rejected.get(reason, 0) + 1
-        level = logging.WARNING if count <= 100 or not count % 1000 else logging.DEBUG
+        """Count and log that the broker closes the connection. After 100 for one reason, few are warnings."""
+        count = self._service.rejected.get(reason, 0) + 1
+        self._service.rejected[reason] = count
+        is_warning = count <= 100 or count % 1000 == 0
+        level = logging.WARNING if is_warning else logging.DEBUG
         log.log(level, "closing the connection from %s: %s", self._host, printable(detail))
 
     def check_deadlines(self, now: float) -> None:
@@ -258,44 +266,55 @@ class Connection(asyncio.Protocol):
         if self._lost:
             return
         assert self._transport is not None
-        service, sizes = self._service, (self._received, self._transport.get_write_buffer_size())
-        self._progress = self._progress if sizes == self._progress[0] else (sizes, now)
-        sending, receiving = sizes[1] > 0, self._reading and 0 < self._buffered < self._needed
-        idle_seconds = now - self._progress[1]
-        blocks_responses = self._unsent and not service.sending.free and idle_seconds > HOLD_SECONDS
-        holds_request = receiving and self._reserved and not service.receiving.free
-        blocks_requests = holds_request and now - self._active_at > HOLD_SECONDS
-        if not (self._established and self._authenticated):
+        unsent = self._transport.get_write_buffer_size()
+        transferred = self._total_received, unsent
+        if transferred != self._transferred:
+            self._transferred = transferred
+            self._transferred_at = now
+        is_sending = unsent > 0
+        is_receiving = self._reading and 0 < self._received.size < self._needed
+
+        if not self._established or self._login.user is None:
             if now - self._opened_at > STALL_SECONDS:
-                self._abort("authentication", "it did not authenticate in time")
-        elif sending or receiving:
-            if idle_seconds > STALL_SECONDS or blocks_responses or blocks_requests:
-                self._abort("stalled", f"it is too slow in {'reading responses' if sending else 'sending a request'}")
-        elif not self._pending and (now - self._active_at) * 1000 > service.config.connections_max_idle_ms:
-            self.close()
+                self._reject("authentication", "it did not authenticate in time")
+        elif is_sending or is_receiving:
+            if self._is_stalled(now, is_receiving):
+                activity = "reading responses" if is_sending else "sending a request"
+                self._reject("stalled", f"it is too slow in {activity}")
+        elif not self._pending:
+            idle_ms = (now - max(self._active_at, self._muted_until)) * 1000
+            if idle_ms > self._service.config.connections_max_idle_ms:
+                self.close()
         if now >= self._refresh.close_at and not self._pending:
             self.close()
 
-    # --- requests ---
+    def _is_stalled(self, now: float, is_receiving: bool) -> bool:
+        """Return whether a transfer has taken too long. It has less time if other connections need its memory."""
+        service = self._service
+        seconds_without_progress = now - self._transferred_at
+        if seconds_without_progress > STALL_SECONDS:
+            return True
+        blocks_other_responses = self._unsent > 0 and not service.sending.free
+        if blocks_other_responses and seconds_without_progress > HOLD_SECONDS:
+            return True
+        blocks_other_requests = is_receiving and self._reserved > 0 and not service.receiving.free
+        return blocks_other_requests and now - self._active_at > HOLD_SECONDS
+
+    # --- receiving ---
 
     def data_received(self, data: bytes) -> None:
         if not self._closing:
-            self._chunks.append(data)
-            self._buffered += len(data)
-            self._received += len(data)
+            self._received.add(data)
+            self._total_received += len(data)
             self._process()
 
     def _process(self) -> None:
-        """Start buffered requests as ordering and memory limits allow, and pause or resume reading the socket."""
+        """Start the buffered requests that may start now, and pause or resume reading the socket."""
         if self._closing or self._processing:
             return
         self._processing = True
         try:
-            for _ in range(REQUESTS_PER_ITERATION):
-                if not self._start_next():
-                    break
-            else:
-                self._soon(self._process)
+            self._start_requests()
         except CloseConnection as error:
             self._note_rejection("protocol", str(error))
             self.close()
@@ -304,29 +323,49 @@ class Connection(asyncio.Protocol):
             self.abort()
         finally:
             self._processing = False
-        if self._lost:
-            if self._buffered < self._needed:
-                self.close()
-        elif not self._closing and (reading := self._may_read()) != self._reading:
-            assert self._transport is not None
-            self._reading, self._active_at = reading, self._service.runtime.now()
-            (self._transport.resume_reading if reading else self._transport.pause_reading)()
 
-    def _may_read(self) -> bool:
-        """Reserve memory for the request bytes received so far, and return whether to keep reading the socket."""
-        service, arrived = self._service, min(self._buffered, self._needed)
+        if self._lost:
+            is_incomplete = self._received.size < self._needed
+            if is_incomplete:
+                self.close()
+        elif not self._closing:
+            should_read = self._reserve_received()
+            if should_read != self._reading:
+                self._set_reading(should_read)
+
+    def _set_reading(self, should_read: bool) -> None:
+        assert self._transport is not None
+        self._reading = should_read
+        self._active_at = self._now()
+        if should_read:
+            self._transport.resume_reading()
+        else:
+            self._transport.pause_reading()
+
+    def _reserve_received(self) -> bool:
+        """Reserve memory for the part of a large request that has arrived. Return whether to read more of the socket."""
+        buffered = self._received.size
+        if buffered < _SIZE_BYTES + SMALL_REQUEST:
+            return True
+        arrived = min(buffered, self._needed)
         if arrived < _SIZE_BYTES + SMALL_REQUEST:
-            return self._buffered < _SIZE_BYTES + SMALL_REQUEST
+            return False  # enough small requests are buffered, or the next one may not start yet
+
+        service = self._service
         if not self._reserved:
-            self._active_at = service.runtime.now()
+            self._active_at = self._now()
         service.receiving.take(arrived - self._reserved)
         self._reserved = arrived
-        if arrived == self._needed or service.receiving.free:
-            return arrived < self._needed
-        service.overdrawing = service.overdrawing or self
-        if service.overdrawing is not self:
-            service.receiving.notify(self._process)
-        return service.overdrawing is self
+        if arrived == self._needed:
+            return False
+        if service.receiving.free:
+            return True
+        if service.overdrawing is None:
+            service.overdrawing = self
+        if service.overdrawing is self:
+            return True
+        service.receiving.notify(self._process)
+        return False
 
     def _unreserve(self) -> None:
         service = self._service
@@ -336,85 +375,150 @@ class Connection(asyncio.Protocol):
             service.overdrawing = None
             service.receiving.wake()
 
-    def _start_next(self) -> bool:
-        busy = self._closing or self._blocking is not None or len(self._pending) >= MAX_IN_FLIGHT
-        if busy or self._coding or not self._writable:
+    # --- starting requests ---
+
+    def _start_requests(self) -> None:
+        """Start a bounded number of buffered requests, and charge that work to the client."""
+        if not self._has_complete_request():
+            return
+        previous_account = self._scheduler.switch(self._account)
+        try:
+            for _ in range(REQUESTS_PER_ITERATION):
+                if not self._start_next() or not self._has_complete_request():
+                    return
+            self._soon(self._process)
+        finally:
+            self._scheduler.switch(previous_account)
+
+    def _has_complete_request(self) -> bool:
+        """Return whether the connection is ready for another request, and that has arrived whole. Sets `_needed`."""
+        if self._closing or self._blocking is not None or len(self._pending) >= MAX_IN_FLIGHT:
             return False
-        if self._bare_tokens and not self._authenticated:
-            return self._next_token()
-        if self._buffered < _HEADER.size:
+        if self._large_messages or not self._writable or self._unmute_timer is not None:
+            return False
+        received = self._received
+        if self._login.expects_bare_token:
+            self._needed = self._bare_token_size()
+        elif received.size < _HEADER.size:
             self._needed = _HEADER.size
-            return False
-        size, key, version, correlation_id = _HEADER.unpack_from(self._contiguous(_HEADER.size), self._at)
-        total, service = _SIZE_BYTES + size, self._service
-        if not _HEADER.size <= total <= self._unchecked_size:
-            self._check_size(size, key)
-        self._needed = total
-        if self._buffered < total:
-            return False
-        if key == _PRODUCE and not service.producing.free:
-            may_use_reserve = not self._pending  # so a producer whose partitions are stuck cannot fill it
-            if not (may_use_reserve and service.producing.free_with_reserve):
-                service.producing.notify(self._process, may_use_reserve=may_use_reserve)
-                return False
-        data, start = self._contiguous(total), self._at
-        decoded = self._decoded or self._decode(key, version, data, start + _HEADER.size, start + total)
-        if decoded is None:
-            return False
-        if self._queries and not _is_offset_query(decoded[0], decoded[2]):
-            self._decoded = decoded
-            return False
-        self._decoded = None
-        self._consume(total)
-        self._start(key, version, correlation_id, *decoded)
-        if self._reserved and (key != _PRODUCE or self._blocking is None):
-            self._unreserve()
-        return True
+        elif self._needed <= _HEADER.size:  # otherwise the size is known from an earlier call
+            size, key, _version, _correlation_id = _HEADER.unpack_from(received.peek(_HEADER.size), received.start)
+            self._needed = _SIZE_BYTES + size
+            if not _HEADER.size <= self._needed <= self._unchecked_size:
+                self._check_size(size, key)
+        return received.size >= self._needed
 
     def _check_size(self, size: int, key: int) -> None:
-        limit = self._service.config.socket_request_max_bytes if self._authenticated else SMALL_REQUEST
-        limit = limit if key == _PRODUCE else min(limit, MAX_OTHER_REQUEST)
-        if size >> 16 == 0x1603 and not self._listener.tls:
+        """Raise `CloseConnection` unless a request of this API may have this size."""
+        if size >> 16 == _TLS_HANDSHAKE and not self._listener.tls:
             raise CloseConnection(f"it speaks TLS, but listener {self._listener.name} does not")
+        limit = self._service.config.socket_request_max_bytes
+        if self._login.user is None:
+            limit = SMALL_REQUEST
+        if key != _PRODUCE:
+            limit = min(limit, MAX_OTHER_REQUEST)
         if not _HEADER.size - _SIZE_BYTES <= size <= limit:
             raise CloseConnection(f"a request of {size} bytes is invalid or exceeds the limit of {limit}")
 
-    def _contiguous(self, size: int) -> bytes:
-        """Return one buffer that holds the next `size` received bytes, joining the received chunks if necessary."""
-        if len(self._chunks[0]) - self._at < size:
-            self._chunks, self._at = [b"".join([memoryview(self._chunks[0])[self._at :], *self._chunks[1:]])], 0
-        return self._chunks[0]
+    def _start_next(self) -> bool:
+        """Start the request that has arrived whole. Return False if it must wait, in which case it stays buffered."""
+        if self._login.expects_bare_token:
+            return not self._must_wait_for_turn() and self._handle_bare_token()
+        size = self._needed
+        data = self._received.peek(size)
+        start = self._received.start
+        _size, key, version, correlation_id = _HEADER.unpack_from(data, start)
+        if key == _PRODUCE and not self._service.producing.free and self._must_wait_for_memory():
+            return False
+        if key not in _HEARTBEATS and self._must_wait_for_turn():
+            return False
 
-    def _consume(self, size: int) -> None:
-        self._at += size
-        self._buffered -= size
-        if self._at == len(self._chunks[0]) or size > SMALL_REQUEST:  # a short rest must not pin a large request
-            rest, self._at = self._chunks[0][self._at :], 0
-            self._chunks[:1] = [rest] if rest else []
+        decoded = self._decoded or self._decode(key, version, data, start + _HEADER.size, start + size)
+        if decoded is None:
+            return False
+        api, client_id, body = decoded
+        if self._queries and not _is_offset_query(api, body):
+            self._decoded = decoded
+            return False
+        self._decoded = None
+        self._received.consume(size)
         self._needed = 0
 
-    def _decode(self, key: int, version: int, data: bytes, start: int, end: int) -> tuple[Api, str, Message] | None:
+        account = self._account_for(client_id)
+        pending = _Pending(api, correlation_id, self._now(), account)
+        self._start(pending, version, client_id, body, size)
+        is_still_in_use = key == _PRODUCE and self._blocking is not None  # `_finish_produce` releases it
+        if self._reserved and not is_still_in_use:
+            self._unreserve()
+        return True
+
+    def _must_wait_for_memory(self) -> bool:
+        """Decide about a Produce request while only the reserve for batches may be free. Arranges to try again."""
+        pool = self._service.producing
+        may_use_reserve = not self._pending  # so a producer whose partitions are stuck cannot fill it
+        if may_use_reserve and pool.free_with_reserve:
+            return False
+        pool.notify(self._process, may_use_reserve=may_use_reserve)
+        return True
+
+    def _must_wait_for_turn(self) -> bool:
+        """Return whether the client has used up its slice of the event loop's time. Arranges to try again."""
+        if self._account is None or not self._scheduler.must_yield():
+            return False
+        self._scheduler.enqueue(self._account, self._process)
+        return True
+
+    def _account_for(self, client_id: str) -> Account:
+        """Return the account for a request with this client id, with the broker's current quotas applied."""
+        service = self._service
+        if client_id != self._client_id:
+            self._change_account(client_id)
+        account = self._account
+        assert account is not None
+        if account.quotas is not service.quotas.current:
+            service.accounts.apply_quotas(account, service.quotas.current)
+        return account
+
+    def _change_account(self, client_id: str) -> None:
+        accounts = self._service.accounts
+        user = self._login.user
+        client = Client(UNAUTHENTICATED, self._host) if user is None else Client(user, client_id)
+        previous = self._account
+        self._account = accounts.connect(client)
+        self._client_id = client_id
+        if previous is not None:
+            accounts.disconnect(previous)
+        self._scheduler.switch(self._account)
+
+    def _decode(self, key: int, version: int, data: bytes, start: int, end: int) -> _Decoded | None:
         """Decode a request. For a large one, return None and keep it buffered until a background task decodes it."""
+        if key == _API_VERSIONS and version > VERSIONS["ApiVersions"][1]:
+            version = 0  # the response tells a newer client which versions to use
         try:
-            api = find_api(key, 0 if key == _API_VERSIONS and version > VERSIONS["ApiVersions"][1] else version)
+            api = find_api(key, version)
             decoder = Decoder(data, start, end, api.flexible, ELEMENTS_AT_ONCE)
-            return api, decoder.client_id(), decoder.struct(api.request)
+            client_id = decoder.client_id()
+            return api, client_id, decoder.struct(api.request)
         except LargeMessage:
-            self._run_incrementally(partial(self._decode_large, api, Decoder(data, start, end, api.flexible)))
+            decoder = Decoder(data, start, end, api.flexible)
+            client_id = decoder.client_id()
+            self._run_incrementally(self._account_for(client_id), partial(self._decode_large, api, client_id, decoder))
             return None
         except (ValueError, LookupError) as error:
             raise CloseConnection(f"cannot decode a request: {error}") from None
 
-    async def _decode_large(self, api: Api, decoder: Decoder) -> None:
+    async def _decode_large(self, api: Api, client_id: str, decoder: Decoder) -> None:
+        body: Message = {}
         try:
-            client_id, body = decoder.client_id(), Message()
             await run_paced(decoder.steps(api.request, body))
             self._decoded = api, client_id, body
         except (ValueError, LookupError) as error:
             self._note_rejection("protocol", f"cannot decode a request: {error}")
             self.close()
 
-    def _run_incrementally(self, work: Callable[[], Awaitable[None]]) -> None:
+    def _run_incrementally(self, account: Account, work: Work) -> None:
+        """Decode or encode a large message in a task of its own. No request starts until that ends."""
+
         async def run() -> None:
             try:
                 await work()
@@ -422,43 +526,73 @@ class Connection(asyncio.Protocol):
                 log.exception("unexpected error in a large message of %s", self._host)
                 self._pending.clear()
                 self.abort()
-            self._coding -= 1
+            self._large_messages -= 1
             self._process()
 
-        self._coding += 1
-        self._service.tasks.spawn(run(), name="large message")
+        self._large_messages += 1
+        self._spawn(account, run, name="large message")
 
-    def _start(self, key: int, version: int, correlation_id: bytes, api: Api, client_id: str, body: Message) -> None:
-        self._active_at = now = self._service.runtime.now()
-        if not self._authenticated and api.name not in ("ApiVersions", "SaslHandshake", "SaslAuthenticate"):
+    def _spawn(self, account: Account, work: Work, *, name: str, takes_turns: bool = True) -> asyncio.Task[None]:
+        """Run a part of a request in a task whose time is charged to the client."""
+        return self._service.tasks.spawn(self._scheduler.run(account, work, takes_turns=takes_turns), name=name)
+
+    def _start(self, pending: _Pending, version: int, client_id: str, body: Message, size: int) -> None:
+        """Pass a decoded request of `size` bytes to its handler."""
+        api = pending.api
+        account = pending.account
+        self._active_at = pending.started
+        if self._login.user is None and api.name not in _BEFORE_LOGIN:
             raise CloseConnection(f"it sent {api.name} without authenticating: configure SASL in the client")
-        self._pending.append(pending := _Pending(api, correlation_id, now))
-        outdated = self._refresh.refuses(api.name, body, now, self._service.failed_over_at)
-        limit, listener = self._response_limit.max_bytes, self._listener.name
-        fields = body, version, client_id, self._host, listener, self._access, self._opened_at, limit, outdated
+        self._pending.append(pending)
+
+        is_outdated = self._refresh.refuses(api.name, body, pending.started, self._service.failed_over_at)
+        fields = (
+            body,
+            version,
+            client_id,
+            self._host,
+            self._listener.name,
+            self._access,
+            account,
+            self._opened_at,
+            self._response_limit.max_bytes,
+            is_outdated,
+        )
         request: Request[Any] = tuple.__new__(Request, fields)  # much faster than calling the class
         reply = partial(self._reply, pending)
-        if key == _PRODUCE:
-            if (rest := self._service.produce(request, reply)) is not None:
-                self._blocking, self._polling = self._service.tasks.spawn(self._continue(rest), name=api.name), False
-        elif key == _API_VERSIONS:
-            reply(
-                {"error_code": Code.UNSUPPORTED_VERSION if version > api.version else Code.NONE, "api_keys": _API_KEYS}
-            )
+        if api.name != "Produce":
+            self._dispatch(api, request, reply)
+            return
+
+        account.produced_bytes += size
+        if account.limiters is not None:
+            self._throttle(pending)  # already now, because further Produce requests would start before the response
+        remaining_work = self._service.produce(request, reply)
+        if remaining_work is not None:
+            self._blocking = self._spawn(account, partial(self._finish_produce, remaining_work), name=api.name)
+            self._blocking_is_long_poll = False
+
+    def _dispatch(self, api: Api, request: Request[Any], reply: Reply) -> None:
+        """Serve a request other than Produce: at once, or in a task."""
+        if api.name == "ApiVersions":
+            is_too_new = request.version > api.version
+            reply({"error_code": Code.UNSUPPORTED_VERSION if is_too_new else Code.NONE, "api_keys": _API_KEYS})
         elif api.name.startswith("Sasl"):
-            self._authenticate(api.name == "SaslHandshake", request, reply)
+            reply(self._authenticate(api, request.body))
         elif self._lost and api.name in _LONG_POLLS:
             reply(None)
-        elif _is_offset_query(api, body):
+        elif _is_offset_query(api, request.body):
             self._queries += 1
-            self._service.tasks.spawn(self._query(api, request, reply), name=api.name)
+            self._spawn(request.account, partial(self._serve_query, api, request, reply), name=api.name)
         else:
-            self._polling = api.name in _LONG_POLLS
-            self._blocking = self._service.tasks.spawn(self._handle(api, request, reply), name=api.name)
+            serve = partial(self._serve_blocking, api, request, reply)
+            is_heartbeat = KEYS[api.name] in _HEARTBEATS
+            self._blocking = self._spawn(request.account, serve, name=api.name, takes_turns=not is_heartbeat)
+            self._blocking_is_long_poll = api.name in _LONG_POLLS
 
-    async def _continue(self, rest: Callable[[], Awaitable[None]]) -> None:
+    async def _finish_produce(self, remaining_work: Work) -> None:
         try:
-            await rest()
+            await remaining_work()
         except Exception:
             log.exception("unexpected error in Produce from %s", self._host)
             self.abort()
@@ -466,17 +600,18 @@ class Connection(asyncio.Protocol):
         self._unreserve()
         self._process()
 
-    async def _handle(self, api: Api, request: Request[Any], reply: Reply) -> None:
-        outcome = await self._outcome(api, request)
+    async def _serve_blocking(self, api: Api, request: Request[Any], reply: Reply) -> None:
+        outcome = await self._call_handler(api, request)
         self._blocking = None
         reply(outcome)
 
-    async def _query(self, api: Api, request: Request[Any], reply: Reply) -> None:
-        outcome = await self._outcome(api, request)
+    async def _serve_query(self, api: Api, request: Request[Any], reply: Reply) -> None:
+        outcome = await self._call_handler(api, request)
         self._queries -= 1
         reply(outcome)
 
-    async def _outcome(self, api: Api, request: Request[Any]) -> Message | CloseConnection:
+    async def _call_handler(self, api: Api, request: Request[Any]) -> Message | CloseConnection:
+        """Return the handler's response, or after an error the reason for closing the connection."""
         try:
             return await self._service.handlers[api.name](request)
         except (CloseConnection, BookKeeperError) as error:  # the client then retries, perhaps at another broker
@@ -485,53 +620,78 @@ class Connection(asyncio.Protocol):
             log.exception("unexpected error in %s from %s", api.name, self._host)
             return CloseConnection(f"cannot serve {api.name}: {error!r}")
 
-    def _authenticate(self, handshake: bool, request: Request[Any], reply: Reply) -> None:
-        service, offered = self._service, self._service.config.mechanisms(self._listener)
-        response: Message = {"mechanisms": offered}
+    # --- SASL ---
+
+    def _authenticate(self, api: Api, body: Message) -> Message:
+        """Return the response to SaslHandshake or SaslAuthenticate. After a failure, the connection closes."""
+        response: Message = {"mechanisms": self._login.mechanisms}
         try:
-            if self._authenticated or handshake != (self._sasl is None):
-                raise KafkaError(Code.ILLEGAL_SASL_STATE, f"listener {self._listener.name} expects no SASL request now")
-            if self._sasl is not None:
-                response["auth_bytes"] = self._sasl.step(cast(wire.SaslAuthenticateRequest, request.body)["auth_bytes"])
-                self._log_in(self._sasl.user)
-            elif (mechanism := cast(wire.SaslHandshakeRequest, request.body)["mechanism"]) not in offered:
-                raise KafkaError(Code.UNSUPPORTED_SASL_MECHANISM, f"the listener does not offer {mechanism}")
+            if api.name == "SaslHandshake":
+                self._login.handshake(body["mechanism"], api.version)
             else:
-                assert service.users is not None
-                self._sasl = Authentication(mechanism, service.users, service.runtime.uuid())
-                self._bare_tokens = request.version == 0
+                response["auth_bytes"] = self._login.step(body["auth_bytes"])
+                self._apply_login()
         except KafkaError as error:
             self._note_rejection("authentication", str(error))
-            response, self._closing = response | error.fields(), True
-        reply(response)
+            self._closing = True
+            response |= error.fields()
+        return response
 
-    def _next_token(self) -> bool:
-        """Handle a SASL token sent without a request header. A failure has no error code and closes the connection."""
-        assert self._sasl is not None
-        assert self._transport is not None
-        self._needed = _SIZE_BYTES
-        if self._buffered >= _SIZE_BYTES:
-            self._needed += int.from_bytes(self._contiguous(_SIZE_BYTES)[self._at : self._at + _SIZE_BYTES])
-        if self._needed > SMALL_REQUEST or self._lost:
+    def _bare_token_size(self) -> int:
+        """Return the size of a SASL token without a request header, with its prefix, as far as it is known yet."""
+        received = self._received
+        size = _SIZE_BYTES
+        if received.size >= _SIZE_BYTES:
+            data = received.peek(_SIZE_BYTES)
+            size += int.from_bytes(data[received.start : received.start + _SIZE_BYTES])
+        if size > SMALL_REQUEST or self._lost:
             raise CloseConnection(f"it sent a SASL token of more than {SMALL_REQUEST} bytes, or left without one")
-        if self._buffered < self._needed:
-            return False
-        token = self._contiguous(self._needed)[self._at + _SIZE_BYTES : self._at + self._needed]
-        self._consume(self._needed)
+        return size
+
+    def _handle_bare_token(self) -> bool:
+        """Respond to a SASL token without a request header. A failure has no error code: it closes the connection."""
+        assert self._transport is not None
+        received = self._received
+        data = received.peek(self._needed)
+        token = data[received.start + _SIZE_BYTES : received.start + self._needed]
+        received.consume(self._needed)
+        self._needed = 0
         try:
-            response = self._sasl.step(token)
+            response = self._login.step(token)
         except KafkaError as error:
-            self._abort("authentication", str(error))
+            self._reject("authentication", str(error))
             return False
-        self._log_in(self._sasl.user)
+        self._apply_login()
         self._transport.write(len(response).to_bytes(_SIZE_BYTES) + response)
         return True
+
+    # --- quotas ---
+
+    def _throttle(self, pending: _Pending) -> float:
+        """Mute the connection for as long as a request's client exceeds its quotas, and return those seconds."""
+        now = self._now()
+        seconds = pending.account.throttle_seconds(pending.api.name, now)
+        muted_until = now + seconds
+        if seconds > 0 and muted_until > self._muted_until and not self._closing:
+            pending.account.throttled_seconds += muted_until - max(self._muted_until, now)
+            self._muted_until = muted_until
+            if self._unmute_timer is not None:
+                self._unmute_timer.cancel()
+            self._unmute_timer = self._service.runtime.call_later(seconds, self._unmute)
+        return seconds
+
+    def _unmute(self) -> None:
+        self._unmute_timer = None
+        self._process()
 
     # --- responses ---
 
     def _reply(self, pending: _Pending, outcome: Message | CloseConnection | None) -> None:
-        self._active_at = now = self._service.runtime.now()
-        stats, pending.response = self._service.requests[pending.api.name], []
+        """End a request. Its response leaves after those of the earlier ones."""
+        now = self._now()
+        self._active_at = now
+        stats = self._service.requests[pending.api.name]
+        pending.response = []
         if isinstance(outcome, CloseConnection):
             stats.fail(now - pending.started)
             self._note_rejection("request", str(outcome))
@@ -540,36 +700,53 @@ class Connection(asyncio.Protocol):
                 self._pending.pop()
         else:
             stats.ok(now - pending.started)
-            if outcome is not None and self._pending:
-                try:
-                    pending.response = pending.api.encode_response(pending.correlation_id, outcome)
-                except LargeMessage:
-                    pending.response = None
-                    self._run_incrementally(partial(self._encode_large, pending, outcome))
-        if pending.api.name != "Produce" or self._closing or (len(self._pending) == 1 and not self._buffered):
-            self._continue_now()
-        elif not self._is_due:  # the responses to a group of confirmations leave together
-            self._is_due = True
-            self._soon(self._continue_now)
+            if outcome is not None and self._pending:  # an aborted connection has no pending requests
+                self._encode(pending, outcome)
 
-    def _continue_now(self) -> None:
-        self._is_due = False
-        self._flush()
-        self._process()
+        # A group of confirmations ends several Produce requests, whose responses should leave in one write.
+        may_end_with_others = len(self._pending) != 1 or self._received.size > 0
+        if pending.api.name != "Produce" or self._closing or not may_end_with_others:
+            self._flush_and_continue()
+        elif not self._flush_is_scheduled:
+            self._flush_is_scheduled = True
+            self._soon(self._flush_and_continue)
+
+    def _encode(self, pending: _Pending, response: Message) -> None:
+        """Set `pending.response`, with the time for which the client is throttled. A large one is set later."""
+        if pending.account.limiters is not None:
+            throttle_ms = math.ceil(1000 * self._throttle(pending))
+            response = response | {"throttle_time_ms": min(throttle_ms, MAX_THROTTLE_MS)}
+        try:
+            pending.response = pending.api.encode_response(pending.correlation_id, response)
+        except LargeMessage:
+            pending.response = None
+            self._run_incrementally(pending.account, partial(self._encode_large, pending, response))
 
     async def _encode_large(self, pending: _Pending, response: Message) -> None:
         pending.response = await pending.api.encode_large_response(pending.correlation_id, response)
         self._flush()
 
+    def _flush_and_continue(self) -> None:
+        self._flush_is_scheduled = False
+        self._flush()
+        self._process()
+
     def _flush(self) -> None:
-        transport, pieces = self._transport, []
-        while self._pending and (response := self._pending[0].response) is not None:
-            pieces += response
-            self._pending.popleft()
-        if self._lost and self._closing and not self._pending:
-            self._release()
-        if self._lost or transport is None or transport.is_closing():
+        """Write the responses that are ready, in order. If the connection is closing, end it after the last."""
+        pending = self._pending
+        pieces: list[bytes] = []
+        while pending and pending[0].response is not None:
+            pieces += pending[0].response
+            pending.popleft()
+        is_finished = self._closing and not pending
+        if self._lost:
+            if is_finished:
+                self._release()
             return
+        transport = self._transport
+        if transport is None or transport.is_closing():
+            return
+
         if pieces:
             transport.writelines(pieces)
             size = sum(map(len, pieces))
@@ -577,17 +754,17 @@ class Connection(asyncio.Protocol):
                 self._unsent += size
                 self._service.sending.take(size)
             elif size > SMALL_REQUEST:
-                self._response_limit.note_sent(size, 0.0)
-        if self._closing and not self._pending:
+                self._response_limit.note_sent(size, seconds=0.0)
+        if is_finished:
             transport.close()
 
     def pause_writing(self) -> None:
         self._writable = False
-        self._unsent_since = self._service.runtime.now()
+        self._unsent_since = self._now()
 
     def resume_writing(self) -> None:
         self._writable = True
-        self._response_limit.note_sent(self._unsent, self._service.runtime.now() - self._unsent_since)
+        self._response_limit.note_sent(self._unsent, seconds=self._now() - self._unsent_since)
         self._service.sending.release(self._unsent)
         self._unsent = 0
         self._soon(self._process)

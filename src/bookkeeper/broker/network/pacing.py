@@ -1,41 +1,73 @@
-"""Lets other connections run during a loop over the elements of a large request (spec broker §7)."""
+"""Lets other clients and connections run during the long work of a request's handler (spec broker §7.3).
+
+These functions wait for a turn once the request's client has used up its slice of time. Outside a handler, and within
+the slice, they only let the event loop run now and then.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 from typing import TypeVar
 
 from ...runtime.concurrency import gather_bounded
+from ..clients.scheduler import task_scheduler
 
 T = TypeVar("T")
 R = TypeVar("R")
 
 ELEMENTS_PER_ITERATION = 256
 
+ELEMENTS_PER_CHECK = 4
+"""The clock is read after this many elements. One element can be a topic with hundreds of partitions."""
+
+
+async def take_turn() -> None:
+    """Wait for the client's next turn if it has used up its slice. Otherwise, return without suspending."""
+    scheduler = task_scheduler.get()
+    if scheduler is not None and scheduler.must_yield():
+        await scheduler.next_turn()
+
 
 async def paced(call: Callable[[T], R], items: Iterable[T]) -> list[R]:
     """Return `call(item)` for each item, periodically yielding to the event loop."""
+    scheduler = task_scheduler.get()
     results = []
-    for item in items:
+    for count, item in enumerate(items, 1):
         results.append(call(item))
-        if not len(results) % ELEMENTS_PER_ITERATION:
+        if count % ELEMENTS_PER_CHECK:
+            continue
+        if scheduler is not None and scheduler.must_yield():
+            await scheduler.next_turn()
+        elif count % ELEMENTS_PER_ITERATION == 0:
             await asyncio.sleep(0)
     return results
 
 
 async def run_paced(steps: Iterable[None]) -> None:
     """Exhaust a generator, periodically yielding to the event loop."""
-    for number, _ in enumerate(steps, 1):
-        if not number % ELEMENTS_PER_ITERATION:
+    for count, _ in enumerate(steps, 1):
+        if count % ELEMENTS_PER_ITERATION == 0:
             await asyncio.sleep(0)
+            await take_turn()
 
 
 async def gather_paced(call: Callable[[T], Awaitable[R]], items: Iterable[T], limit: int) -> list[R]:
-    """Await `call(item)` for each item, at most `limit` concurrently, yielding to the event loop before each call."""
+    """Await `call(item)` for each item, at most `limit` concurrently, yielding to the event loop before each call.
 
-    async def one(item: T) -> R:
-        await asyncio.sleep(0)
+    The calls run in tasks of their own, whose time is charged to the caller's client too.
+    """
+    scheduler = task_scheduler.get()
+    account = None if scheduler is None else scheduler.current
+
+    async def call_one(item: T) -> R:
         return await call(item)
 
-    return await gather_bounded(one, items, limit)
+    async def call_in_turn(item: T) -> R:
+        await asyncio.sleep(0)
+        if scheduler is None or account is None:
+            return await call(item)
+        return await scheduler.run(account, partial(call_one, item))
+
+    return await gather_bounded(call_in_turn, items, limit)

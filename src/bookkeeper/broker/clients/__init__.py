@@ -1,0 +1,1 @@
+"""How clients share a broker: their accounts, their turns on the event loop, and their quotas."""
