@@ -114,7 +114,7 @@ class FetchCollector:
 
         self._min_bytes = request.body["min_bytes"]
         """Drops to 0 once the response should not wait for more, because available records did not fit."""
-        connection_limit = max(request.max_response_bytes, self._min_bytes)
+        connection_limit = max(request.account.max_fetch_bytes(request.max_response_bytes), self._min_bytes)
         self._room = max(min(request.body["max_bytes"], shared.config.fetch_max_bytes, connection_limit), 1)
         """The bytes that the response may still add."""
         self._size = 0

@@ -132,7 +132,7 @@ class Account:
         """Return a size limit for a Fetch response, so that one on each connection takes a second of the quota."""
         if self.limiters is None or self.limiters.fetch is None:
             return otherwise
-        share = int(self.limiters.fetch.rate / self.connections)
+        share = int(self.limiters.fetch.rate / max(self.connections, 1))
         return min(max(share, MIN_FETCH_BYTES), otherwise)
 
 

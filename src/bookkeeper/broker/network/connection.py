@@ -325,8 +325,8 @@ class Connection(asyncio.Protocol):
             self._processing = False
 
         if self._lost:
-            is_incomplete = self._received.size < self._needed
-            if is_incomplete:
+            has_request_left = self._received.size > 0 and self._received.size >= self._needed
+            if not has_request_left:
                 self.close()
         elif not self._closing:
             should_read = self._reserve_received()
@@ -343,7 +343,7 @@ class Connection(asyncio.Protocol):
             self._transport.pause_reading()
 
     def _reserve_received(self) -> bool:
-        """Reserve memory for the part of a large request that has arrived. Return whether to read more of the socket."""
+        """Reserve memory for the part of a large request that has arrived. Return whether to keep reading."""
         buffered = self._received.size
         if buffered < _SIZE_BYTES + SMALL_REQUEST:
             return True

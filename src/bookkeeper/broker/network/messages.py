@@ -14,6 +14,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 from kafka.protocol import admin, consumer, metadata, producer, sasl
 
 from ..access.authorizer import Access
+from ..clients.accounts import Account
 from ..encoding import codec
 from .definitions import DEFINITIONS
 from .pacing import run_paced
@@ -56,6 +57,8 @@ VERSIONS = {
     "DeleteAcls": (0, 3),
     "DescribeUserScramCredentials": (0, 0),
     "AlterUserScramCredentials": (0, 0),
+    "DescribeClientQuotas": (0, 1),
+    "AlterClientQuotas": (0, 1),
     "FindCoordinator": (0, 6),
     "JoinGroup": (0, 9),
     "SyncGroup": (0, 5),
@@ -89,6 +92,7 @@ _KINDS: dict[str, tuple[int, object]] = {
     "int32": (codec.INT32, 0),
     "bitfield": (codec.INT32, 0),
     "int64": (codec.INT64, 0),
+    "float64": (codec.FLOAT64, 0.0),
     "uuid": (codec.UUID, bytes(16)),
     "string": (codec.STRING, ""),
     "bytes": (codec.BYTES, b""),
@@ -132,6 +136,7 @@ class Request(NamedTuple, Generic[Body]):
     client_host: str
     listener: str
     access: Access
+    account: Account
     connected_at: float
     """When the request's connection was opened."""
     max_response_bytes: int

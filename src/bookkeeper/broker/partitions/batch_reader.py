@@ -14,6 +14,7 @@ from ...streams.formats.kafka_header import extend_batch
 from ...topics.partition_log import PartitionLog, end_offset
 from ...topics.partition_reader import PartitionReader
 from ..encoding.batches import control_batch, empty_batch
+from ..network.pacing import take_turn
 from .backlog import BatchCollector, ReadOptions
 from .shared import Shared
 
@@ -106,6 +107,7 @@ class BatchReader:
         used_entries = 0
         next_offset = offset
         try:
+            await take_turn()  # the conversion is most of a fetch's work
             collector = BatchCollector(read, options, is_first=is_first)
             used_entries = collector.add(read)
             next_offset = collector.offset
