@@ -69,6 +69,7 @@ class Machine:
         """Seconds that the monotonic clock advances each time it is read. It stands in for CPU time: callbacks take no
         virtual time, so code that measures its own work would otherwise never use up a time slice."""
         self._clock = 0.0
+        self._busy_until = 0.0
         self._starts = 0
         self._death_waiters: list[asyncio.Future[None]] = []
 
@@ -88,8 +89,15 @@ class Machine:
     def now(self) -> float:
         """Read the monotonic clock."""
         time = self.world.loop.time()
-        self._clock = min(max(time, self._clock + self.clock_step), time + MAX_CLOCK_LEAD)
+        self._clock = min(max(time, self._clock + self.clock_step), max(time + MAX_CLOCK_LEAD, self._busy_until))
         return self._clock
+
+    def work(self, seconds: float) -> None:
+        """Let the running callback take so long: the clock advances at once, and no other callback runs until then."""
+        assert self.incarnation is not None
+        self._busy_until = self.now() + seconds
+        self._clock = self._busy_until
+        self.incarnation.paused_until = max(self._busy_until, self.incarnation.paused_until)
 
     def death(self) -> asyncio.Future[None]:
         """Return a future that completes once the process now on this machine is dead."""

@@ -21,6 +21,8 @@ from bookkeeper.runtime import Runtime
 
 Address = tuple[str, int]
 
+CLIENT_ID = "test"
+
 RETRIABLE = {
     Code.LEADER_NOT_AVAILABLE, Code.NOT_LEADER_OR_FOLLOWER, Code.REQUEST_TIMED_OUT, Code.NOT_ENOUGH_REPLICAS,
     Code.KAFKA_STORAGE_ERROR, Code.COORDINATOR_LOAD_IN_PROGRESS, Code.COORDINATOR_NOT_AVAILABLE, Code.NOT_COORDINATOR,
@@ -94,8 +96,9 @@ def decode_batches(data: bytes) -> dict[int, KafkaRecord]:
     }
 
 
-def encode_request(api: Api, body: Message, correlation_id: int = 0) -> bytes:
-    header = struct.pack(">hhih4s", KEYS[api.name], api.version, correlation_id, 4, b"test") + b"\0" * api.flexible
+def encode_request(api: Api, body: Message, correlation_id: int = 0, client_id: str = CLIENT_ID) -> bytes:
+    name = client_id.encode()
+    header = struct.pack(">hhih", KEYS[api.name], api.version, correlation_id, len(name)) + name + b"\0" * api.flexible
     request = encode_frame(header, api.request, api.flexible, body)
     return b"".join(request)
 
@@ -106,6 +109,7 @@ class Connection(asyncio.Protocol):
     transport: asyncio.Transport
 
     def __init__(self) -> None:
+        self.client_id = CLIENT_ID
         self.closed = asyncio.Event()
         self._buffer = bytearray()
         self._sent = 0
@@ -126,7 +130,7 @@ class Connection(asyncio.Protocol):
         if self.closed.is_set():
             self.connection_lost(None)
         else:
-            self.transport.write(encode_request(api, body, self._sent))
+            self.transport.write(encode_request(api, body, self._sent, self.client_id))
         return future
 
     def data_received(self, data: bytes) -> None:
