@@ -117,7 +117,7 @@ async def test_a_quiet_record_waits_for_few_steps_of_a_client_with_many_connecti
         sent = now()
         assert not produce_result(await produce(quiet, b"q"))["error_code"]
         delays.append(now() - sent)
-    assert STEP / 2 < max(delays) < 6 * STEP  # in virtual time
+    assert STEP / 2 < sorted(delays)[-3] < 4 * STEP  # in virtual time; a simulated disk stalls now and then
 
     [account] = [each for each in await broker(k).service.accounts.heaviest() if each.client.client_id == GREEDY]
     assert account.request_seconds > 0.9 * (1 + now() - began)  # it has all the time that the other leaves
@@ -168,6 +168,22 @@ async def test_a_fetch_that_waits_for_its_turn_ends_with_its_connection(k, monke
         leaving = await connect(k, GREEDY)
     cancel(tasks)
     assert (await k.values(), pools(k)) == ([b"a"], (0, 0, 0))
+
+
+@pytest.mark.parametrize(("is_shared", "started"), [(False, 8), (True, 5)])
+@simulated()
+async def test_a_connection_has_few_bytes_in_flight_while_other_clients_are_active(k, is_shared, started):
+    await k.create()
+    async with k.ns.open_writer("t/0"):
+        bulk, other = await connect(k, "bulk"), await connect(k, "other")
+        await bulk.send("ApiVersions")
+        await asyncio.sleep(3)
+        if is_shared:
+            await other.send("ApiVersions")
+        responses = [produce(bulk, bytes(1_000_000)) for _ in range(8)]
+        await asyncio.sleep(0.4)
+        assert pools(k)[1] // 1_000_000 == started
+    assert [produce_result(each)["base_offset"] for each in await asyncio.gather(*responses)] == [*range(8)]
 
 
 async def set_quota(k, **quota):

@@ -51,7 +51,8 @@ class ConsumerGroupApis:
             await coordinator.confirm()  # a former coordinator could return partitions that have moved since
         await coordinator.loaded()
         try:
-            response = coordinator.consumer_group(group_id, create=joins).heartbeat(request)
+            creator = request.access.principal if joins else None
+            response = coordinator.consumer_group(group_id, creator=creator).heartbeat(request)
         except KafkaError as error:
             if error.error_code is Code.FENCED_INSTANCE_ID:  # it ends a consumer
                 await coordinator.confirm()

@@ -152,6 +152,10 @@ class Scheduler:
 
     # --- turns ---
 
+    def is_shared(self) -> bool:
+        """Return whether more than one client has been active lately."""
+        return self._now() < self._shared_until
+
     def must_yield(self) -> bool:
         """Return whether the current client has used up its slice."""
         return self._now() >= self._deadline

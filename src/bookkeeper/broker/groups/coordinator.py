@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping
 from functools import partial
 from typing import Any
 
@@ -17,24 +17,27 @@ from ... import SegmentLimitError
 from ...errors import BookKeeperError, NotEnoughBookiesError
 from ...runtime import TaskScope
 from ...runtime.shielding import shielded
+from ...runtime.steps import STEP
 from ...runtime.tasks import first_completed
 from ...streams.dlsn import DLSN
 from ...streams.formats.transactions import GROUP, Transaction, TransactionKey
 from ...topics.group_members import Consumer
 from ...topics.groups import (
     Change,
+    SnapshotEncoder,
     StoredGroup,
+    TopicPartition,
     apply_change,
     encode_change,
     end_change,
     generation_change,
+    group_change,
     partition_of_group,
     removal_change,
-    snapshot_change,
 )
 from ...topics.partition_writer import GroupLogWriter
 from ...topics.topic import OFFSETS_TOPIC, Topic
-from ...topics.transactions.carried import CarriedAborts
+from ...topics.transactions.carried import CarriedAborts, Copies
 from ...topics.transactions.coordinator import TransactionCoordinator
 from ...topics.transactions.losses import load_log
 from ..errors import Code, KafkaError
@@ -43,13 +46,21 @@ from ..partitions.partition import UNWRITABLE_SECONDS
 from ..partitions.shared import Shared
 from ..repeating import repeat
 from .consumer_group import FIRST_EPOCH, ConsumerGroup
+from .expiry import last_use, lower_future_times, offsets_of_deleted_topics, old_offsets
 from .group import Group
+from .limit import GroupLimit
 
 log = logging.getLogger(__name__)
 
 SNAPSHOT_BYTES = 4 << 20
 SNAPSHOT_SEGMENTS = 16
 """The log is replaced by a snapshot when it has grown by either, and to at least twice the previous snapshot."""
+
+SNAPSHOT_ROUNDS = 3
+"""How often a snapshot encodes in steps: all groups, and then those that have changed meanwhile."""
+
+GROUP_COST = 10
+"""The work for a group or a member, in that for an offset. A step is `STEP` of these units."""
 
 LOAD_WAIT_SECONDS = 2.0
 
@@ -77,6 +88,9 @@ class Coordinator:
         """Set while the state is loaded."""
         self._latest: asyncio.Future[DLSN] | None = None
         """The write of the newest change."""
+        self._limit = GroupLimit(shared.config.group_max_count / topic.partitions, shared.runtime.now)
+        self._changed: dict[str, None] | None = None
+        """While a snapshot is being encoded, the groups that it must encode again."""
         self._loaded = asyncio.Event()
         self._snapshot_due = asyncio.Event()
         self._bytes_to_snapshot = 0
@@ -139,41 +153,45 @@ class Coordinator:
     def is_abandoned(self, group: StoredGroup) -> bool:
         """Return whether a group has had no member and no commit for `group.metrics.retention.minutes`."""
         oldest = self._clock.cached().earliest - self._shared.config.group_metrics_retention_minutes * 60_000
-        return not (group.members or group.pending) and _last_use(group) < oldest
+        return not (group.members or group.pending) and last_use(group) < oldest
 
-    def group(self, group_id: str, *, create: bool = False) -> Group | ConsumerGroup:
-        """Return a consumer group. For an unknown id, return an empty one, which is kept only with `create`."""
+    def group(self, group_id: str, *, creator: str | None = None) -> Group | ConsumerGroup:
+        """Return a consumer group. For an unknown id, return an empty one, which is kept only with a `creator`.
+
+        That is the principal of a request that may create the group. Raises `KafkaError` if there are too many.
+        """
         if (group := self.groups.get(group_id)) is not None:
             return group
-        stored, limit = self.stored.get(group_id), self._shared.config.group_max_count
-        if create and stored is None and max(len(self.stored), len(self.groups)) * self.topic.partitions >= limit:
-            log.warning("refusing a new group, because there are about %d (group.max.count)", limit)
-            raise KafkaError(Code.POLICY_VIOLATION)
+        stored = self.stored.get(group_id)
+        if creator is not None and stored is None:
+            self._limit.admit(group_id, creator, self.stored)
         stored, store, shared = stored or StoredGroup(), partial(self._store, group_id), self._shared
         if stored.consumers is None:
             group = Group(self._runtime, shared.config, stored, store)
         else:
             group = ConsumerGroup(self._runtime, shared.config, lambda: shared.cluster.topics, stored, store)
-        if create or group.members:
+        if creator is not None or group.members:
             self.groups[group_id] = group
         return group
 
-    def classic_group(self, group_id: str, *, create: bool = False) -> Group:
-        """Return a group for a member of the classic protocol, which with `create` is a new one."""
-        if not isinstance(group := self.group(group_id, create=create), Group):
-            group = self._change_protocol(group_id, group, create)
+    def classic_group(self, group_id: str, *, creator: str | None = None) -> Group:
+        """Return a group for a member of the classic protocol. A new member passes its principal as `creator`."""
+        if not isinstance(group := self.group(group_id, creator=creator), Group):
+            group = self._change_protocol(group_id, group, creator)
         assert isinstance(group, Group)
         return group
 
-    def consumer_group(self, group_id: str, *, create: bool) -> ConsumerGroup:
+    def consumer_group(self, group_id: str, *, creator: str | None) -> ConsumerGroup:
         """Like `classic_group`, for the consumer protocol."""
-        if not isinstance(group := self.group(group_id, create=create), ConsumerGroup):
-            group = self._change_protocol(group_id, group, create)
+        if not isinstance(group := self.group(group_id, creator=creator), ConsumerGroup):
+            group = self._change_protocol(group_id, group, creator)
         assert isinstance(group, ConsumerGroup)
         return group
 
-    def _change_protocol(self, group_id: str, group: Group | ConsumerGroup, joins: bool) -> Group | ConsumerGroup:
-        if not joins:
+    def _change_protocol(
+        self, group_id: str, group: Group | ConsumerGroup, creator: str | None
+    ) -> Group | ConsumerGroup:
+        if creator is None:
             raise KafkaError(Code.UNKNOWN_MEMBER_ID)
         is_classic = isinstance(group, Group)
         if group.members:
@@ -186,7 +204,7 @@ class Coordinator:
             self._store(group_id, StoredGroup("consumer", generation=FIRST_EPOCH), {})
         else:
             self._store(group_id, StoredGroup("consumer"))
-        return self.group(group_id, create=True)
+        return self.group(group_id, creator=creator)
 
     def delete(self, group_id: str) -> asyncio.Future[Any]:
         if (group := self.groups.pop(group_id, None)) is not None:
@@ -228,6 +246,11 @@ class Coordinator:
 
     def append(self, change: Change) -> asyncio.Future[DLSN]:
         """Apply a group change in memory, append it to the offsets topic, and return the future of that append."""
+        group_id = change.get("g")
+        if group_id in self._limit.unstored and "end" not in change:  # that alone creates no group
+            change = change | {"creator": self._limit.unstored.pop(group_id)}
+        if group_id is not None and self._changed is not None:
+            self._changed[group_id] = None
         apply_change(self.stored, change)
         self._aborts.apply(change)
         if "transactions" in change or "pending" in change:
@@ -273,8 +296,9 @@ class Coordinator:
             self._bytes_to_snapshot = SNAPSHOT_BYTES - size
             await self._clock.read()
             self._writer, self._latest = writer, None
-            for group_id in self.stored:
-                self.group(group_id)
+            for group_id, stored in self.stored.items():
+                if stored.members:
+                    self.group(group_id)
             max_ids = self._shared.config.transactional_id_max_count / self.topic.partitions
             self.transactions = TransactionCoordinator(namespace, ids, writer, self.append, max_ids)
             if ids or any(group.pending for group in self.stored.values()):
@@ -284,6 +308,7 @@ class Coordinator:
             await first_completed([*writer.reasons_to_close(), *work])
         finally:
             self._writer, groups, self.groups, self.stored = None, self.groups, {}, {}
+            self._limit.unstored.clear()
             self._loaded.clear()
             for group in groups.values():
                 group.close(Code.NOT_COORDINATOR)
@@ -338,49 +363,87 @@ class Coordinator:
             await writer.roll()
         except (NotEnoughBookiesError, SegmentLimitError):
             return  # the writer has logged it
-        ids = await self.transactions.encoded_ids()
-        snapshot = snapshot_change(self.stored) | self._aborts.in_snapshot(copies)
-        self._aborts.apply(snapshot)
-        writes = self._queue(records := encode_change(snapshot, ids))
+        records = await self._encode_snapshot(self.transactions, copies)
+        writes = self._queue(records)
         self._bytes_to_snapshot = max(SNAPSHOT_BYTES, 2 * sum(map(len, records)))
         await writer.flush()
         self._first_segment = writes[0].result().segment
         await writer.truncate(self._first_segment)
 
+    async def _encode_snapshot(self, transactions: TransactionCoordinator, copies: Copies) -> list[bytes]:
+        """Encode the whole state in steps, while requests change it. The result is current until the caller awaits."""
+        encoder = SnapshotEncoder()
+        self._changed = {}
+        try:
+            async for names in _steps(self.stored, self.stored):
+                encoder.add([group_change(name, self.stored[name]) for name in names if name in self.stored])
+            for _ in range(SNAPSHOT_ROUNDS - 1):
+                changed = self._changed
+                self._changed = {}
+                async for names in _steps(changed, self.stored):
+                    encoder.add(self._replacements(names))
+            ids = await transactions.encoded_ids()
+            encoder.add(self._replacements(self._changed))
+        finally:
+            self._changed = None
+        aborts = self._aborts.in_snapshot(copies)
+        self._aborts.apply({"snapshot": [], **aborts})
+        return encoder.finish(aborts, ids)
+
+    def _replacements(self, group_ids: Iterable[str]) -> list[Change]:
+        """Return the changes that replace any earlier state of these groups by their current one."""
+        changes = []
+        for group_id in group_ids:
+            changes.append(removal_change(group_id))
+            if group_id in self.stored:
+                changes.append(group_change(group_id, self.stored[group_id]))
+        return changes
+
     async def _expire(self) -> None:
         """Drop the offsets of deleted topics and of topics that a group has left, and groups that are long unused."""
         if await self._clock.read() is None:
             return
-        known = {
-            (name, committed.topic_id)
-            for group in self.stored.values()
-            for (name, _), committed in group.offsets.items()
-        }
+        known: set[tuple[str, str]] = set()
+        async for _, group in groups_in_steps(self.stored):
+            known.update((topic, committed.topic_id) for (topic, _), committed in group.offsets.items())
         await self._shared.cluster.refresh()  # after `known`, so that it has every topic in there that still exists
         deleted = known - {(topic.name, topic.id) for topic in self._shared.cluster.topics.values()}
+        async for names in _steps(self.groups, {}):
+            for name in names:
+                self._forget_if_unused(name)
+        async for name, group in groups_in_steps(self.stored):
+            self._expire_group(name, group, deleted)
+
+    def _forget_if_unused(self, group_id: str) -> None:
+        """Drop a group from `groups` if it has no members. Its stored state stays."""
+        group = self.groups.get(group_id)
+        if group is not None and group.is_unused:
+            del self.groups[group_id]
+            self._limit.unstored.pop(group_id, None)
+
+    def _expire_group(self, name: str, group: StoredGroup, deleted_topics: set[tuple[str, str]]) -> None:
         now = self._clock.cached()
-        oldest = now.earliest - self._shared.config.offsets_retention_minutes * 60_000
-        self.groups = {name: group for name, group in self.groups.items() if not group.is_unused}
-        for name, group in list(self.stored.items()):
-            _limit_times(group, now.latest)
-            void = [key for key, committed in group.offsets.items() if (key[0], committed.topic_id) in deleted]
-            if void and not group.pending:
-                self.append(removal_change(name, void))
-            if name in self.groups and (left := self.groups[name].topics_left({each for each, _ in group.offsets})):
-                self._expire_offsets(name, left, oldest)
-            if name not in self.groups and not group.pending and (_last_use(group) < oldest or not group.offsets):
-                if group.offsets:
-                    self._log_expiry(name, [*group.offsets])
-                self.delete(name)
+        oldest_ms = now.earliest - self._shared.config.offsets_retention_minutes * 60_000
+        lower_future_times(group, now.latest)
+        void = offsets_of_deleted_topics(group, deleted_topics) if deleted_topics else []
+        if void and not group.pending:
+            self.append(removal_change(name, void))
 
-    def _expire_offsets(self, name: str, topics: set[str], oldest: float) -> None:
-        offsets = self.stored[name].offsets
-        topics = topics - {topic for _, (topic, _) in self.stored[name].pending}
-        if old := [key for key, committed in offsets.items() if key[0] in topics and committed.time_ms < oldest]:
-            self._log_expiry(name, old)
-            self.append(removal_change(name, old))
+        live = self.groups.get(name)
+        if live is not None:
+            left_topics = live.topics_left({topic for topic, _ in group.offsets})
+            expired = old_offsets(group, left_topics, oldest_ms)
+            if expired:
+                self._log_expiry(name, expired)
+                self.append(removal_change(name, expired))
+            return
+        is_expired = not group.offsets or last_use(group) < oldest_ms
+        if is_expired and not group.pending:
+            if group.offsets:
+                self._log_expiry(name, [*group.offsets])
+            self.delete(name)
 
-    def _log_expiry(self, name: str, partitions: list[tuple[str, int]]) -> None:
+    def _log_expiry(self, name: str, partitions: list[TopicPartition]) -> None:
         offsets = self.stored[name].offsets
         log.warning(
             "deleting the offsets that group %r has not used for offsets.retention.minutes; `bookkeeper group reset` "
@@ -427,13 +490,26 @@ class Coordinators:
         return coordinator
 
 
-def _last_use(group: StoredGroup) -> int:
-    return max([group.time_ms, *(committed.time_ms for committed in group.offsets.values())])
+async def groups_in_steps(stored: Mapping[str, StoredGroup]) -> AsyncIterator[tuple[str, StoredGroup]]:
+    """Yield the groups with their ids, and let the event loop run in between. Skips those deleted meanwhile."""
+    async for names in _steps(stored, stored):
+        for name in names:
+            if name in stored:
+                yield name, stored[name]
 
 
-def _limit_times(group: StoredGroup, now_ms: int) -> None:
-    """Lower a group's times that lie in the future, because they were taken while the time was unknown."""
-    group.time_ms = min(group.time_ms, now_ms)
-    group.offsets |= {
-        key: each._replace(time_ms=now_ms) for key, each in group.offsets.items() if each.time_ms > now_ms
-    }
+async def _steps(group_ids: Iterable[str], stored: Mapping[str, StoredGroup]) -> AsyncIterator[list[str]]:
+    """Yield a copy of `group_ids` in lists of about equal work, and let the event loop run after each."""
+    step: list[str] = []
+    cost = 0
+    for group_id in list(group_ids):
+        step.append(group_id)
+        cost += GROUP_COST
+        if (group := stored.get(group_id)) is not None:
+            cost += len(group.offsets) + GROUP_COST * len(group.members)
+        if cost >= STEP:
+            yield step
+            step = []
+            cost = 0
+            await asyncio.sleep(0)
+    yield step

@@ -46,6 +46,10 @@ MAX_OTHER_REQUEST = 16 * MIB
 MAX_IN_FLIGHT = 64
 REQUESTS_PER_ITERATION = MAX_IN_FLIGHT
 
+SHARED_BYTES_IN_FLIGHT = 4 * MIB
+"""While other clients are active, a connection with this much in flight starts no Produce request. All batches share
+the connections to the bookies, so theirs would wait behind it. Java's producer has about as much in flight."""
+
 STALL_SECONDS = 30.0
 """The timeout for authentication, and for a request or response transfer that makes no progress."""
 
@@ -83,6 +87,7 @@ class _Pending:
     correlation_id: bytes
     started: float
     account: Account
+    size: int
     response: list[bytes] | None = None
     """The encoded response once it is ready. It is empty for a request that gets none."""
 
@@ -135,6 +140,8 @@ class Connection(asyncio.Protocol):
         """The next request, if it was decoded before it could start."""
 
         self._pending: deque[_Pending] = deque()
+        self._bytes_in_flight = 0
+        """The size of the requests that have started, and not ended."""
         self._processing = False
         self._blocking: asyncio.Task[None] | None = None
         """The task of a request that must end before the next one starts."""
@@ -423,14 +430,15 @@ class Connection(asyncio.Protocol):
     def _start_next(self) -> bool:
         """Start the request that has arrived whole. Return False if it must wait, in which case it stays buffered."""
         if self._login.expects_bare_token:
-            return not self._must_wait_for_turn() and self._handle_bare_token()
+            return self._handle_bare_token()
         size = self._needed
         data = self._received.peek(size)
         start = self._received.start
         _size, key, version, correlation_id = _HEADER.unpack_from(data, start)
-        if key == _PRODUCE and not self._service.producing.free and self._must_wait_for_memory():
+        if key == _PRODUCE and self._must_delay_produce():
             return False
-        if key not in _HEARTBEATS and self._must_wait_for_turn():
+        if self._scheduler.must_yield() and key not in _HEARTBEATS:
+            self._wait_for_turn()
             return False
 
         decoded = self._decoded or self._decode(key, version, data, start + _HEADER.size, start + size)
@@ -445,28 +453,30 @@ class Connection(asyncio.Protocol):
         self._needed = 0
 
         account = self._account_for(client_id)
-        pending = _Pending(api, correlation_id, self._now(), account)
-        self._start(pending, version, client_id, body, size)
+        pending = _Pending(api, correlation_id, self._now(), account, size)
+        self._start(pending, version, client_id, body)
         is_still_in_use = key == _PRODUCE and self._blocking is not None  # `_finish_produce` releases it
         if self._reserved and not is_still_in_use:
             self._unreserve()
         return True
 
-    def _must_wait_for_memory(self) -> bool:
-        """Decide about a Produce request while only the reserve for batches may be free. Arranges to try again."""
+    def _must_delay_produce(self) -> bool:
+        """Return whether too many batches are in flight to start a Produce request. If so, it is tried again later."""
+        if self._bytes_in_flight >= SHARED_BYTES_IN_FLIGHT and self._scheduler.is_shared():
+            return True  # until the next response
         pool = self._service.producing
+        if pool.free:
+            return False
         may_use_reserve = not self._pending  # so a producer whose partitions are stuck cannot fill it
         if may_use_reserve and pool.free_with_reserve:
             return False
         pool.notify(self._process, may_use_reserve=may_use_reserve)
         return True
 
-    def _must_wait_for_turn(self) -> bool:
-        """Return whether the client has used up its slice of the event loop's time. Arranges to try again."""
-        if self._account is None or not self._scheduler.must_yield():
-            return False
+    def _wait_for_turn(self) -> None:
+        """Continue with the buffered requests in the client's next turn on the event loop."""
+        assert self._account is not None
         self._scheduler.enqueue(self._account, self._process)
-        return True
 
     def _account_for(self, client_id: str) -> Account:
         """Return the account for a request with this client id, with the broker's current quotas applied."""
@@ -536,14 +546,15 @@ class Connection(asyncio.Protocol):
         """Run a part of a request in a task whose time is charged to the client."""
         return self._service.tasks.spawn(self._scheduler.run(account, work, takes_turns=takes_turns), name=name)
 
-    def _start(self, pending: _Pending, version: int, client_id: str, body: Message, size: int) -> None:
-        """Pass a decoded request of `size` bytes to its handler."""
+    def _start(self, pending: _Pending, version: int, client_id: str, body: Message) -> None:
+        """Pass a decoded request to its handler."""
         api = pending.api
         account = pending.account
         self._active_at = pending.started
         if self._login.user is None and api.name not in _BEFORE_LOGIN:
             raise CloseConnection(f"it sent {api.name} without authenticating: configure SASL in the client")
         self._pending.append(pending)
+        self._bytes_in_flight += pending.size
 
         is_outdated = self._refresh.refuses(api.name, body, pending.started, self._service.failed_over_at)
         fields = (
@@ -564,7 +575,7 @@ class Connection(asyncio.Protocol):
             self._dispatch(api, request, reply)
             return
 
-        account.produced_bytes += size
+        account.produced_bytes += pending.size
         if account.limiters is not None:
             self._throttle(pending)  # already now, because further Produce requests would start before the response
         remaining_work = self._service.produce(request, reply)
@@ -651,6 +662,9 @@ class Connection(asyncio.Protocol):
     def _handle_bare_token(self) -> bool:
         """Respond to a SASL token without a request header. A failure has no error code: it closes the connection."""
         assert self._transport is not None
+        if self._scheduler.must_yield():
+            self._wait_for_turn()
+            return False
         received = self._received
         data = received.peek(self._needed)
         token = data[received.start + _SIZE_BYTES : received.start + self._needed]
@@ -690,6 +704,7 @@ class Connection(asyncio.Protocol):
         """End a request. Its response leaves after those of the earlier ones."""
         now = self._now()
         self._active_at = now
+        self._bytes_in_flight -= pending.size
         stats = self._service.requests[pending.api.name]
         pending.response = []
         if isinstance(outcome, CloseConnection):

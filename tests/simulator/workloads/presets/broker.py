@@ -10,6 +10,9 @@ earlier records. It is there once, unless the producer gave up on an earlier bat
 Every fetched record must be in the final log, and no offset may be reported as out of range. The group must process
 every record, and never get a committed offset that is lower than an acknowledged one. It also continues on full disks.
 A second group has the consumer protocol: no partition ever has two owners, and in the end each has one.
+
+In some runs a greedy client keeps one broker busy until the end, and in some, quotas throttle the other clients. They
+must finish their work all the same.
 """
 
 from __future__ import annotations
@@ -35,8 +38,9 @@ from ...checkers.history import Violation
 from ...checkers.leaks import check_leaks
 from ...faults.disks import FULL, ONLY_RESERVE, leave_free
 from ..broker.brokers import SimulatedBrokers
-from ..broker.client import RETRIABLE, KafkaClient, KafkaRecord, encode_batch
+from ..broker.client import CLIENT_ID, RETRIABLE, KafkaClient, KafkaRecord, encode_batch
 from ..broker.formats import AUTHORIZER, FormatSwitch
+from ..broker.greedy import GREEDY, GreedyClient
 from ..broker.members import SETTINGS, ConsumerProtocolGroup
 from ..broker.producer import SimulatedProducer
 from ..broker.requests import GROUP, PARTITIONS, REJOIN, RequestFailed, checked, join_group
@@ -291,6 +295,31 @@ class BrokerWorkload(Preset):
                 raise Violation(f"offset {at} of partition {partition} was fetched with two values")
         return len(records)
 
+    async def greedy_client(self) -> None:
+        """Sometimes keep a broker busy, from a random moment on."""
+        rng = self.sim.world.rng_for("greedy")
+        if rng.random() < 0.3:
+            target = self.cluster.machine(rng.choice(self.brokers.names))
+            await asyncio.sleep(rng.uniform(0, 3))
+            await GreedyClient(self.brokers, target, CLIENTS, self.counts).run()
+
+    async def set_quotas(self, namespace: Namespace) -> None:
+        """Sometimes set quotas that the clients exceed. The simulated clients ignore the throttle time."""
+        rng = self.sim.world.rng_for("quotas")
+        if rng.random() < 0.6:
+            return
+        await asyncio.sleep(rng.uniform(0, 2))
+        byte_rates = partial(namespace.quotas.set, client_id=CLIENT_ID, producer_byte_rate=600, consumer_byte_rate=400)
+        request_time = partial(namespace.quotas.set, client_id=GREEDY, request_percentage=rng.choice([20, 1000]))
+        for change in (byte_rates, request_time):
+            await self._until_done(change, TopicExistsError)
+        while self.producing:
+            await asyncio.sleep(1)
+            for broker in list(self.brokers.running.values()):
+                accounts = await broker.service.accounts.heaviest()
+                throttled = [each.client.client_id for each in accounts if each.throttled_seconds]
+                self.counts["throttled clients"] += throttled.count(CLIENT_ID)
+
     # --- faults ---
 
     async def supervise(self, name: str) -> None:
@@ -364,9 +393,11 @@ class BrokerWorkload(Preset):
         writers = [*map(self.producer, range(5)), self.native_writer(namespace), self.recreate(Topics(namespace))]
         writers += [self.slow_producer(), self.empty(namespace), self.require_three_copies(namespace)]
         writers += [self.formats.operate(namespace), self.formats.write(namespace, (TOPIC, EMPTIED))]
+        writers.append(self.set_quotas(namespace))
         self.writers = [self.watch(sim.begin(CLIENTS, work)) for work in writers]
         self.consumers = [self.watch(sim.begin(CLIENTS, self.consumer())) for _ in range(2)]
         self.consumers += [self.watch(sim.begin(CLIENTS, self.follower(name))) for name in self.brokers.names]
+        self.consumers.append(self.watch(sim.begin(CLIENTS, self.greedy_client())))
         for fields in MEMBERS:
             work = self.members.run(self.brokers.client(CLIENTS, REQUEST_SECONDS), **fields)
             self.consumers.append(self.watch(sim.begin(CLIENTS, work)))
