@@ -205,20 +205,26 @@ class BrokerWorkload(Preset):
 
     async def consumer(self) -> None:
         """Run one member of the consumer group until cancelled. If an offset commit fails, it rejoins as a new member,
-        because that commit could still arrive late and overwrite a newer one."""
+        because that commit could still arrive late and overwrite a newer one.
+
+        Like Kafka's clients, it has a connection of its own to the coordinator, which a throttled fetch does not mute.
+        """
         client, member_id = self.brokers.client(CLIENTS, 2 * REQUEST_SECONDS), ""
+        fetcher = self.brokers.client(CLIENTS, 2 * REQUEST_SECONDS)
         while True:
             try:
                 member_id, generation, partitions = await join_group(client, member_id)
                 self.counts["assignments"] += 1
-                await self._consume(client, member_id, generation, partitions)
+                await self._consume(client, fetcher, member_id, generation, partitions)
             except (OSError, RequestFailed) as error:
                 if error.args != (Code.REBALANCE_IN_PROGRESS,):
                     member_id = ""
                     client.reset()
                     await asyncio.sleep(0.5)
 
-    async def _consume(self, client: KafkaClient, member_id: str, generation: int, partitions: bytes) -> None:
+    async def _consume(
+        self, client: KafkaClient, fetcher: KafkaClient, member_id: str, generation: int, partitions: bytes
+    ) -> None:
         positions = {}
         for partition in partitions:
             acknowledged = self.committed[partition]
@@ -229,7 +235,7 @@ class BrokerWorkload(Preset):
                 self.committed[partition] = max(self.committed[partition], positions[partition])
         while True:
             for partition, position in positions.items():
-                if records := await self._fetch(client, partition, position):
+                if records := await self._fetch(fetcher, partition, position):
                     positions[partition] = end = position + records
                     self.commits_sent.add((partition, end))
                     member = {"member_id": member_id, "generation_id_or_member_epoch": generation}
