@@ -4,6 +4,7 @@ import asyncio
 from collections import Counter
 
 import pytest
+from kafka.net.sasl.scram import ScramClient
 
 from bookkeeper.broker.access.sasl import Users
 from bookkeeper.broker.clients import accounts
@@ -288,22 +289,21 @@ async def test_a_debt_outlasts_a_connection_and_ends_with_the_quota(k):
 async def test_a_users_quota_covers_all_its_client_ids_from_the_login_on(k, tmp_path):
     async def log_in(user, client_id):
         connection = await connect(k, client_id)
-        await connection.send("SaslHandshake", mechanism="PLAIN")
-        assert not (await connection.send("SaslAuthenticate", auth_bytes=b"\0%s\0secret" % user))["error_code"]
+        scram = ScramClient(user, "secret", "SCRAM-SHA-256")
+        await connection.send("SaslHandshake", mechanism="SCRAM-SHA-256")
+        challenge = await connection.send("SaslAuthenticate", auth_bytes=scram.first_message())
+        scram.process_server_first_message(challenge["auth_bytes"])
+        assert not (await connection.send("SaslAuthenticate", auth_bytes=scram.final_message()))["error_code"]
         return connection
 
     await k.create()
     await set_quota(k, user="alice", producer_byte_rate=1000)
     (tmp_path / "users").write_text("alice=secret\nbob=secret")
-    k.brokers.settings |= {
-        "listeners": "SASL_PLAINTEXT://k1:9092",
-        "sasl.users.file": str(tmp_path / "users"),
-        "sasl.enabled.mechanisms": "PLAIN",
-    }
+    k.brokers.settings |= {"listeners": "SASL_PLAINTEXT://k1:9092", "sasl.users.file": str(tmp_path / "users")}
     await k.restart()
     await asyncio.sleep(1)
     throttles = []
-    for user, client_id in (b"alice", "one"), (b"alice", "two"), (b"bob", "one"):
+    for user, client_id in ("alice", "one"), ("alice", "two"), ("bob", "one"):
         throttles.append((await produce(await log_in(user, client_id), bytes(20_000)))["throttle_time_ms"])
     assert throttles == [pytest.approx(19_000, rel=0.1), pytest.approx(39_000, rel=0.1), 0]
 
