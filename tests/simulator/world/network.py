@@ -333,6 +333,8 @@ class SimulatedTransport(asyncio.Transport):
         self._read_buffered()
 
     def _read_buffered(self) -> None:
+        if self._unread and self.protocol is None:  # they arrived just as a pause ended, before the held `_accept`
+            return
         while self._unread and not self._reading_paused and not self._closed:
             data = self._unread.pop(0)
             self._world.loop.note(self.owner.machine.name, "received", data)
@@ -478,3 +480,5 @@ def _accept(transport: SimulatedTransport, factory: Callable[[], asyncio.Protoco
     protocol = factory()
     transport.protocol = protocol
     protocol.connection_made(transport)
+    if transport._unread:
+        transport._read_buffered()
