@@ -161,6 +161,16 @@ async def test_responses_grow_only_on_a_fast_link(k, bandwidth, largest):
     assert max(sizes) in largest
 
 
+@simulated(tail_cache_bytes=0)
+async def test_a_small_limit_still_serves_many_partitions_with_few_records(k):
+    await k.create(partitions=30)
+    for index in range(30):
+        await k.send(b"a", partition=index)
+    wanted = [{"topic": "t", "partitions": [{"partition": n, "partition_max_bytes": 1 << 20} for n in range(30)]}]
+    [topic] = (await k.call("Fetch", topics=wanted))["responses"]
+    assert [len(decode_batches(each["records"])) for each in topic["partitions"]] == [1] * 30
+
+
 def test_the_limit_falls_to_what_a_connection_takes_in_a_second():
     limit = ResponseLimit(16 << 20)
     for _ in range(10):

@@ -50,6 +50,9 @@ MIN_RESPONSE = 64 << 10
 MIN_READ = 1 << 20
 """Partitions share a response evenly, but in parts no smaller than this."""
 
+OVERBOOKING_GROWTH = 4
+"""After reads that left a response mostly empty, this many times as many partitions are read at once."""
+
 MAX_CACHED_BATCHES = 16_384
 """A response is full after this many, which bounds the time that tiny batches take."""
 
@@ -121,6 +124,8 @@ class FetchCollector:
         """The bytes in the response."""
         self._reserved = 0
         """The bytes set aside for this round's reads from the bookies."""
+        self._overbooking = 1
+        """Concurrent reads may reserve this multiple of the room. It grows while partitions turn out to have little."""
         self._cached_batches = 0
         self._first_needs_read = False
         """Whether the response is empty, and its first partition with records must read them from the bookies. Later
@@ -242,16 +247,22 @@ class FetchCollector:
         """Add the records that are available now: first from the tail cache, then from the bookies."""
         fetches = list(self.fetches.values())
         self._first_needs_read = False
+        self._overbooking = 1
         needs_read = await paced(self._add_cached, fetches)
         to_read = list(compress(fetches, needs_read))
         while to_read:
             share = max(self._room // len(to_read), MIN_READ)
-            await gather_paced(partial(self._read, share), to_read, CONCURRENT_READS)
+            got_room = await gather_paced(partial(self._read, share), to_read, CONCURRENT_READS)
             self._first_needs_read = False
             needs_read = await paced(self._add_read_or_cached, fetches)
-            # A partition that waited for the first one's read may find that its batches have left the cache.
-            already_read = set(to_read)
-            to_read = [each for each in compress(fetches, needs_read) if each not in already_read]
+
+            # Partitions still need a read if their batches have left the cache meanwhile, or if the others' reads had
+            # reserved all the room. The latter get another chance only if those reads have left most of it unused.
+            finished = set(to_read)
+            if any(got_room) and self._size < self._room:
+                finished = set(compress(to_read, got_room))
+                self._overbooking *= OVERBOOKING_GROWTH
+            to_read = [each for each in compress(fetches, needs_read) if each not in finished]
             fetches = to_read
 
     def _add_cached(self, fetch: PartitionFetch) -> bool:
@@ -320,20 +331,26 @@ class FetchCollector:
             return None
         return cached
 
-    async def _read(self, max_bytes: int, fetch: PartitionFetch) -> None:
-        """Read up to `max_bytes` of a partition from the bookies into `fetch.read`, or fail the partition."""
+    async def _read(self, max_bytes: int, fetch: PartitionFetch) -> bool:
+        """Read up to `max_bytes` of a partition from the bookies into `fetch.read`, or fail the partition.
+
+        Return False if nothing was tried, for lack of room in the response or of memory.
+        """
         partition = fetch.partition
         assert partition is not None
         try:
             if fetch.offset > partition.log.end:
                 if await is_out_of_range(partition, fetch.offset):
                     self._fail(fetch, KafkaError(Code.OFFSET_OUT_OF_RANGE))
-                return
+                return True
             limit = min(self._limit(fetch), max_bytes)
-            if limit > 0 and fetch.offset < self._readable_end(partition):
+            if limit <= 0:
+                return False
+            if fetch.offset < self._readable_end(partition):
                 fetch.read = await self._read_bookies(partition, fetch.offset, limit)
         except BookKeeperError as error:
             await self._fail_read(fetch, partition, error)
+        return True
 
     async def _read_bookies(self, partition: Partition, offset: int, limit: int) -> Batches:
         """Read batches. Their memory is reserved beforehand, and stays so until `_add_read` takes them."""
@@ -422,7 +439,8 @@ class FetchCollector:
         memory_share = (free - self._size) // 2  # so the response gets half of what was free, in case its client stalls
         if not self._size:
             memory_share = max(memory_share, MIN_RESPONSE)
-        return min(fetch.room, self._room - self._reserved, memory_share)
+        unreserved_room = self._room * self._overbooking - self._reserved
+        return min(fetch.room, self._room, unreserved_room, memory_share)
 
     def _fits(self, fetch: PartitionFetch, size: int) -> bool:
         """Return whether the client's limits allow so many more bytes. They do not apply to an empty response."""
