@@ -1,6 +1,7 @@
 """Mutations of the Kafka-protocol broker."""
 
 from bookkeeper.broker.apis import fetch_collector, retries
+from bookkeeper.broker.clients.scheduler import Scheduler
 from bookkeeper.broker.cluster import epochs
 from bookkeeper.broker.cluster.view import Cluster
 from bookkeeper.broker.errors import Code
@@ -98,6 +99,11 @@ def a_list_keeps_the_parts_that_it_has_read(monkeypatch):
         return head, {**parts, **known} if path.endswith("/acls") else parts
 
     monkeypatch.setattr(lists, "read_parts", read_parts)
+
+
+@mutation(BROKER)
+def a_greedy_client_never_waits_for_a_turn(monkeypatch):
+    monkeypatch.setattr(Scheduler, "_time_left", lambda self, account, now: 1000.0)
 
 
 class TopicRaces(Script):

@@ -86,7 +86,7 @@ def check_batch(
     This also decompresses the batch, and gives it the form in which consumers get it.
     """
     data = batch.data
-    if not kafka_header.is_one_batch(data) or kafka_header.has_older_format(data):
+    if not kafka_header.is_one_batch(data):
         raise _framing_error(data)
     violation = admission.check_size(len(data))  # before any work that grows with it
     if violation:

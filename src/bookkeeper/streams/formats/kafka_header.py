@@ -45,7 +45,7 @@ _CHECKSUM = Struct(">bI")
 """Magic and CRC-32C."""
 _FIELDS = Struct(">hiqqqhii")
 """The rest, which is `BatchFields`."""
-_LENGTH_AND_CHECKSUM = Struct(">8xi4xbI")
+_LENGTH_AND_CHECKSUM = Struct(">8xi4xBI")
 
 _MAGIC_AT = _PLACEMENT.size
 _FIELDS_AT = _PLACEMENT.size + _CHECKSUM.size
@@ -95,11 +95,11 @@ def has_older_format(data: bytes) -> bool:
 
 
 def is_one_batch(data: bytes) -> bool:
-    """Return whether the bytes are exactly as long as the header at their start says."""
+    """Return whether the bytes start with a header of no older format, and are exactly as long as that says."""
     if len(data) < HEADER_SIZE:
         return False
-    length: int = _LENGTH_AND_CHECKSUM.unpack_from(data)[0]
-    return length + _UNCOUNTED == len(data)
+    length, magic, _checksum = _LENGTH_AND_CHECKSUM.unpack_from(data)
+    return bool(magic >= MAGIC and length + _UNCOUNTED == len(data))
 
 
 def has_valid_checksum(batch: bytes) -> bool:
