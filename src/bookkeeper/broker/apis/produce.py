@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 
 from ...topics.acls import Operation, ResourceType
@@ -14,9 +14,9 @@ from ..encoding.batches import Decompressor, check_batch
 from ..encoding.produced import ProducedBatch
 from ..errors import CloseConnection, Code, KafkaError
 from ..memory import Pool
-from ..network.connection import Reply
 from ..network.messages import Message, Request
-from ..network.pacing import ELEMENTS_PER_ITERATION
+from ..network.pacing import ELEMENTS_PER_ITERATION, take_turn
+from ..network.service import Reply, Work
 from ..partitions.partition import Partition
 from ..partitions.registry import Partitions
 from ..partitions.shared import Shared
@@ -78,28 +78,35 @@ class ProducerApis:
         self._decompressor = Decompressor(shared.config.decompressed_max_bytes)
         self._retries = ExpectedRetries(shared.runtime.now)
         self._redirects = Redirects(shared.runtime, shared.cluster)
+        self._must_yield = shared.scheduler.must_yield
         self._work = 0
 
-    def produce(self, request: Request[wire.ProduceRequest], reply: Reply) -> Callable[[], Awaitable[None]] | None:
+    def produce(self, request: Request[wire.ProduceRequest], reply: Reply) -> Work | None:
         """Handle Produce. If the request is large, return an async function that processes the rest of it, which the
         caller must await before starting the connection's next request."""
         steps = self._steps(_Produce(request, reply))
         return partial(self._finish_steps, steps) if next(steps, False) else None
 
     async def _finish_steps(self, steps: Iterator[bool]) -> None:
-        await self._pool.until_free(may_use_reserve=True)
+        await self._until_next_step()
         for _ in steps:
             await asyncio.sleep(0)
-            await self._pool.until_free(may_use_reserve=True)
+            await self._until_next_step()
+
+    async def _until_next_step(self) -> None:
+        await self._pool.until_free(may_use_reserve=True)
+        await take_turn()
 
     def _steps(self, produce: _Produce) -> Iterator[bool]:
+        """Queue the request's batches. Yield True wherever other work should run first."""
         for number, topic in enumerate(produce.body["topic_data"], 1):
             if not number % ELEMENTS_PER_ITERATION:
                 yield True
             results: list[Message] = []
             produce.topics.append({"name": topic["name"], "partition_responses": results})
             for data in topic["partition_data"]:
-                if self._work >= WORK_PER_ITERATION:
+                has_begun = produce.size > 0
+                if self._work >= WORK_PER_ITERATION or (has_begun and self._must_yield()):
                     self._work = 0
                     yield True
                 results.append(self._queue(produce, topic["name"], data["index"], data["records"] or b""))

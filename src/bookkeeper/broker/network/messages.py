@@ -14,6 +14,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 from kafka.protocol import admin, consumer, metadata, producer, sasl
 
 from ..access.authorizer import Access
+from ..clients.accounts import Account
 from ..encoding import codec
 from .definitions import DEFINITIONS
 from .pacing import run_paced
@@ -135,6 +136,7 @@ class Request(NamedTuple, Generic[Body]):
     client_host: str
     listener: str
     access: Access
+    account: Account
     connected_at: float
     """When the request's connection was opened."""
     max_response_bytes: int

@@ -50,8 +50,8 @@ class _Append:
     """The part of a producer's batch that is in the stream writer. Implements `accumulator.EncodedBatch`."""
 
     __slots__ = (
-        "appender", "batch", "count", "done", "epoch", "first_txid", "followers", "last_txid", "marker", "offset",
-        "result", "segment_bytes", "size",
+        "account", "appender", "batch", "count", "done", "epoch", "first_txid", "followers", "last_txid", "marker",
+        "offset", "result", "segment_bytes", "size",
     )  # fmt: skip
 
     def __init__(
@@ -64,6 +64,8 @@ class _Append:
         done: Outcome,
     ) -> None:
         self.appender, self.batch, self.marker, self.done = appender, batch, marker, done
+        self.account = appender.scheduler.current
+        """The producer's, unless the batch has waited for a writer or for its transaction's state."""
         self.offset = self.result = offset
         """`result` is the offset to report, which is that of an earlier attempt if it has stored a part."""
         self.count = batch.record_count - (marker.skipped if marker else 0)
@@ -75,7 +77,14 @@ class _Append:
         """Each gets the writer's failure, or None once this batch is durable."""
 
     def encode(self, segment: OpenSegment, position: int, entry: int) -> Sequence[Entry]:
-        return self.appender.encode(self, segment, position, entry)
+        scheduler = self.appender.scheduler
+        if scheduler.current is self.account:
+            return self.appender.encode(self, segment, position, entry)
+        previous_account = scheduler.switch(self.account)  # the writer's own task sends it, as it does any large batch
+        try:
+            return self.appender.encode(self, segment, position, entry)
+        finally:
+            scheduler.switch(previous_account)
 
     def settle(self, outcome: DLSN | Exception) -> None:
         self.appender.settle(self, outcome)
@@ -97,6 +106,7 @@ class Appender:
         cache_key: Hashable,
     ) -> None:
         self.writer = writer
+        self.scheduler = shared.scheduler
         self._buggify = shared.runtime.buggify
         self._clock = writer.clock
         self._log = partition_log

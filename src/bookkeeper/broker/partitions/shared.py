@@ -8,6 +8,7 @@ from ... import Namespace
 from ...runtime import Runtime
 from ...topics.archive_cursors import ArchiveCursors
 from ...topics.transactions.following import NoticeFollower
+from ..clients.scheduler import Scheduler
 from ..cluster.producer_ids import ProducerIds
 from ..cluster.view import Cluster
 from ..config import BrokerConfiguration
@@ -30,4 +31,5 @@ class Shared:
     blocked_batches: Pool
     """The part of the memory for batches that partitions may hold while they cannot be written."""
     notices: NoticeFollower
+    scheduler: Scheduler
     turns: Turns = field(default_factory=Turns)
