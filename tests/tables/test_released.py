@@ -1,11 +1,11 @@
 """Tables that the code of releases 0.4.0 to 0.7.0 has written, and their jobs beside the current one."""
 
+import asyncio
 import json
 import math
 import os
 import re
 import subprocess
-import sys
 from collections import Counter
 from functools import partial
 from pathlib import Path
@@ -17,6 +17,7 @@ from pyiceberg.table import StaticTable
 import bookkeeper.sync
 from bookkeeper import KeyedRecord
 from bookkeeper.spark.errors import JobError
+from tests.support.formats import store_lists_whole
 from tests.support.tables import query, rows
 from tests.support.waiting import wait_until
 
@@ -71,17 +72,20 @@ def environment(commit, folder):
 
 
 @pytest.fixture(scope="module")
-def uri(cluster, released):
-    """A namespace whose topic list the release has started, so that it keeps that release's formats."""
-    create = "-m", "bookkeeper", "topic", "create", "first", "--uri", cluster.uri, "--namespace", "/released"
-    subprocess.run([sys.executable, *create], env=released, check=True)
+def uri(cluster):
     return f"distributedlog-{cluster.uri}?namespace=/released"
 
 
 @pytest.fixture(scope="module")
 def namespace(uri):
-    with bookkeeper.sync.open_namespace(uri) as opened:
+    with bookkeeper.sync.open_namespace(uri, create=True) as opened:
         yield opened
+
+
+async def store_topics_as_0_4(uri):
+    """The current code has created the test's topic, in a list that release 0.4.0 cannot read."""
+    async with bookkeeper.open_namespace(uri) as namespace:
+        await store_lists_whole(namespace)
 
 
 def described(pipeline):
@@ -98,6 +102,7 @@ def test_a_table_continues_and_the_old_job_stops(pipeline, namespace, released, 
 
     sent, stream, options = [], f"{pipeline.topic}/0", {"mode": mode, "dead_letters": pipeline.letters, "history": 0}
     send(range(30))
+    asyncio.run(store_topics_as_0_4(pipeline.uri))
     command = pipeline.command(follow=True, interval=0.05, sourceId="old", **options)
     with subprocess.Popen(command, env=released, stderr=subprocess.PIPE, text=True) as old:
         try:
@@ -130,6 +135,7 @@ def test_a_debezium_table_keeps_its_types_and_says_what_needs_a_new_one(pipeline
     events = ((each.key, json.loads(each.value)) for each in records)
     key, event = next((key, each) for key, each in events if all(map(each["payload"]["after"].get, ("price", "body"))))
     pipeline.send((key, event))
+    asyncio.run(store_topics_as_0_4(pipeline.uri))
     subprocess.run(pipeline.command(**options), env=released, check=True)
     before = described(pipeline), pipeline.rows("price, body")
     event["payload"]["op"], event["payload"]["after"]["body"] = "u", "__debezium_unavailable_value"
