@@ -134,6 +134,11 @@ CASES = {
         "our broker with ACLs, compaction, many partitions and transactions",
         {"pairs": 2, "seconds": 4.0, "scale": 1.0, "minutes": 20.0, "baseline": None},
     ),
+    "sharing": Case(
+        "kafka.sharing",
+        "a quiet producer beside a greedy client, against Kafka, with and without quotas",
+        {"pairs": 2, "seconds": 5.0, "warm": 20.0, "scale": 1.0},
+    ),
     "topics": Case("connector.topics", "the Spark connector against Spark's for Kafka", {"pairs": 3, "scale": 1.0}),
     "table": Case(
         "connector.table",

@@ -73,7 +73,7 @@ def acls(run: Run) -> None:
         run.compare(row, {name: partial(each.measure, *arguments) for name, each in endpoints.items()})
 
 
-def _latencies(producer: Producer, topic: str, wait: Callable[[], None]) -> Figures:
+def latencies(producer: Producer, topic: str, wait: Callable[[], None]) -> Figures:
     """Produce at a steady rate until `wait` returns. The producer does not wait for responses."""
     samples: list[float] = []
 
@@ -118,13 +118,13 @@ def compaction(run: Run) -> None:
         keys = (b"%d" % (n % 10_000 if n % 10 else n) for n in count())  # unique keys keep every segment alive
         topics.produce(servers, topic, repeat(0, COMPACTED_RECORDS), keys=keys)
         producer = Producer({"bootstrap.servers": servers, "linger.ms": 0, "socket.nagle.disable": True})
-        _latencies(producer, topic, partial(wait, "running 0", SETTLE_SECONDS))
-        before = _latencies(producer, topic, partial(wait, "running 0", run.options.seconds))
+        latencies(producer, topic, partial(wait, "running 0", SETTLE_SECONDS))
+        before = latencies(producer, topic, partial(wait, "running 0", run.options.seconds))
         compact = [ConfigEntry("cleanup.policy", "compact", incremental_operation=AlterConfigOpType.SET)]
         resource = ConfigResource("topic", topic, incremental_configs=compact)
         admin.incremental_alter_configs([resource])[resource].result()
         wait("running 1")
-        run.record(row, _latencies(producer, topic, partial(wait, "running 0")), "during compaction")
+        run.record(row, latencies(producer, topic, partial(wait, "running 0")), "during compaction")
         run.record(row, before, "before")
 
 

@@ -41,6 +41,7 @@ ARGUMENTS = {
     "compaction": "--scale 0.002",
     "readers": f"--pairs 1 --scale 0.01 {BASELINE}",
     "kafka": f"{SHORT} --warm 2",
+    "sharing": f"{SHORT} --warm 2 --scale 0.02",
     "startup": "--pairs 1",
     "broker": f"{SHORT} --scale 0.02 --minutes 0.05 {BASELINE}",
     "topics": "--pairs 1 --scale 0.001 --only read",
