@@ -29,9 +29,8 @@ def quota(cluster):
 
 
 def limits_of(quota, client_id):
-    return {
-        each["kind"]: each["limit"] for each in json.loads(quota("list", "--json")) if each["client_id"] == client_id
-    }
+    listed = json.loads(quota("list", "--json"))
+    return {each["kind"]: each["limit"] for each in listed if each["client_id"] == client_id}
 
 
 def test_the_commands_set_list_and_delete_quotas(quota, name):
