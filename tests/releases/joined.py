@@ -1,4 +1,4 @@
-"""Writes a node with the stored formats that 0.5.0 added, like `node.py`. Runs against 0.5.0 and later.
+"""Writes a node with the stored formats that 0.5.0 added, like `node.py`.
 
 It has a join file, etcd's data, profiles, lists in parts, Kafka's transactions and a copy of a producer's state. Its
 backup is older than all records, so a restore needs their labels, a receipt, and the pages in a coordinator's snapshot.
@@ -12,6 +12,7 @@ role `write`, and a producer's batches that are stored as they came, in each cod
 import contextlib
 import json
 import os
+from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
@@ -41,7 +42,9 @@ PUBLISHED = bookkeeper.PublishKey("sink", 0)
 
 
 def running():
-    return node.running(*JOIN, "--broker", "--bookies", "3")
+    """The only node runs the store, so an old cluster is upgraded while that node waits for its broker."""
+    upgrade = partial(command, "metadata", "upgrade", "--force", "--conf", "conf/node.conf")
+    return node.running(*JOIN, "--broker", "--bookies", "3", if_refused=upgrade)
 
 
 def open_namespace():

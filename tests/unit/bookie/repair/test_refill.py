@@ -108,11 +108,11 @@ class OtherBookies:
 class Home:
     """A storage that has lost everything, the store that knows what it had, and the peers."""
 
-    def __init__(self, storage: DbLedgerStorage, driver: MetadataDriver, config: Any) -> None:
+    def __init__(self, storage: DbLedgerStorage, driver: MetadataDriver) -> None:
         self.storage = storage
         self.driver = driver
         self.peers = OtherBookies(driver)
-        self._check = lambda: Refill(config, driver.ledgers, storage, ME, self.peers, lambda: True)
+        self._check = lambda: Refill(driver.ledgers, storage, ME, self.peers, lambda: True)
         self.check = self._check()
 
     async def ledger(self, ledger_id: int, *, last: int | None, members: tuple[BookieId, ...] = (ME, B[1])) -> None:
@@ -138,7 +138,7 @@ async def home(directory: Path, **settings: Any) -> AsyncIterator[Home]:
     storage = DbLedgerStorage(runtime, config)
     await storage.open()
     try:
-        yield Home(storage, driver, config)
+        yield Home(storage, driver)
     finally:
         await storage.close()
         await driver.close()
