@@ -103,6 +103,7 @@ nav:
       - docs/operate/revoke-profile.md
       - docs/operate/topics.md
       - docs/operate/retention.md
+      - docs/operate/quotas.md
       - docs/operate/monitoring.md
       - docs/operate/console.md
       - docs/operate/settings.md

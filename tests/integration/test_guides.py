@@ -25,7 +25,7 @@ def test_the_guides_to_streams(tmp_path):
 def test_the_guides_for_kafka_clients(tmp_path):
     with practice_cluster(tmp_path) as shell:
         shell.follow(service := page("develop/web-service.md").replace("8000", str(free_port())))
-        for name in "develop/transactions.md", "develop/single-writer.md", "operate/topics.md":
+        for name in "develop/transactions.md", "develop/single-writer.md", "operate/topics.md", "operate/quotas.md":
             shell.follow(page(name))
         revoke, applied = "profile revoke analyst\n", "until python3 peek.py | grep refused; do sleep 1; done\n"
         shell.follow(page("operate/read-access.md").replace(revoke, revoke + applied))

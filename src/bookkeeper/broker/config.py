@@ -129,7 +129,7 @@ class BrokerConfiguration(BaseModel):
     group_max_size: int = Field(1000, ge=1)
     """The most members of a group."""
     group_max_count: int = Field(100_000, ge=1)
-    """The approximate limit on the number of groups."""
+    """The approximate limit on the number of groups. Users with under 1% of them may exceed it by a tenth."""
     offset_metadata_max_bytes: int = Field(4096, ge=0)
     """The size limit of a committed offset's metadata."""
     offsets_topic_num_partitions: int = Field(8, ge=1, le=100)
