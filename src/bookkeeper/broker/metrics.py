@@ -12,6 +12,7 @@ from ..http_api.metrics.process import process_metrics
 from ..http_api.supervised import serve_supervisor
 from ..runtime import Runtime
 from ..runtime.steps import one_by_one
+from ..security.handshake import printable
 from ..security.tls import expiries
 from ..topics.members import Endpoint
 from ..topics.topic import OFFSETS_TOPIC
@@ -76,7 +77,7 @@ async def broker_metrics(broker: Broker, out: Exposition) -> None:
     """Export all metrics except those of the process."""
     for export in (_cluster, _clients, _authorization, _cleaner, _transactions):
         export(broker, out)
-    for export_many in (_topics, _partitions):
+    for export_many in (_topics, _partitions, _heaviest_clients):
         await export_many(broker, out)
     await group_metrics(broker.coordinators.open.values(), broker.cluster.topics, out)
 
@@ -108,6 +109,23 @@ def _clients(broker: Broker, out: Exposition) -> None:
     out.gauge("broker_memory_bytes", broker.cache.used, {"pool": "tail_cache"})
     for path, expiry_ms in expiries(filter(None, [service.tls])).items():
         out.gauge("tls_certificate_expiry_timestamp_seconds", expiry_ms // 1000, {"file": path})
+
+
+async def _heaviest_clients(broker: Broker, out: Exposition) -> None:
+    """Export the totals of the few clients that have lately used the broker most."""
+    out.gauge("broker_clients", len(broker.service.accounts))
+    exported = set()
+    for account in await broker.service.accounts.heaviest():
+        user = printable(account.client.user)
+        client_id = printable(account.client.client_id)
+        if (user, client_id) in exported:  # long names are cut, and so can become equal
+            continue
+        exported.add((user, client_id))
+        labels = {"user": user, "client_id": client_id}
+        out.counter("broker_client_produced_bytes_total", account.produced_bytes, labels)
+        out.counter("broker_client_fetched_bytes_total", account.fetched_bytes, labels)
+        out.counter("broker_client_request_seconds_total", account.request_seconds, labels)
+        out.counter("broker_client_throttled_seconds_total", account.throttled_seconds, labels)
 
 
 def _authorization(broker: Broker, out: Exposition) -> None:

@@ -32,6 +32,8 @@ from .apis.storage import StorageApis
 from .apis.topics import AdminApis
 from .apis.transactions import TransactionApis
 from .apis.users import UserApis
+from .clients.accounts import REVIEW_SECONDS, Accounts
+from .clients.scheduler import Scheduler
 from .cluster.membership import Membership
 from .cluster.producer_ids import ProducerIds
 from .cluster.view import Cluster
@@ -41,8 +43,9 @@ from .errors import StartConflictError
 from .groups.coordinator import Coordinators
 from .health import Health
 from .memory import RESERVED_SHARE, Pool, TailCache
-from .network.connection import Connection, Handler, Service
+from .network.connection import Connection
 from .network.messages import VERSIONS, snake_case
+from .network.service import Handler, Service
 from .partitions.cleaner import Cleaner
 from .partitions.registry import Partitions
 from .partitions.retention import Retention
@@ -98,6 +101,7 @@ class Broker:
             responses=sending,
             blocked_batches=Pool(int(producing.limit * BLOCKED_SHARE)),
             notices=self._notices,
+            scheduler=Scheduler(runtime.now),
         )
         self.partitions = Partitions(shared)
         self._retention = Retention(shared, self.partitions)
@@ -117,20 +121,24 @@ class Broker:
         coordinated = *groups, TransactionApis(shared, self.coordinators, self.partitions)
         tasks = TaskScope(runtime, "broker")
         uses_sasl = any(listener.sasl for listener in config.bound())
+        files_for_connections = max(runtime.open_files_limit() - RESERVED_FILES, RESERVED_FILES)
         self.service = Service(
-            runtime,
-            config,
-            _handlers(producers, fetches, *logs, AdminApis(shared, tasks), *coordinated, *access),
-            producers.produce,
-            Pool(config.queued_max_request_bytes),
-            producing,
-            sending,
-            tasks,
-            min(config.max_connections, max(runtime.open_files_limit() - RESERVED_FILES, RESERVED_FILES)),
-            self.authorizer,
-            MappingRules(config.ssl_principal_mapping_rules),
-            TlsContext(config.tls_options(), server=True) if config.ssl_keystore_location else None,
-            Users(runtime, config.sasl_users_file, self._stored_users) if uses_sasl else None,
+            runtime=runtime,
+            config=config,
+            tasks=tasks,
+            handlers=_handlers(producers, fetches, *logs, AdminApis(shared, tasks), *coordinated, *access),
+            produce=producers.produce,
+            receiving=Pool(config.queued_max_request_bytes),
+            producing=producing,
+            sending=sending,
+            accounts=Accounts(runtime.now),
+            scheduler=shared.scheduler,
+            quotas=self.quotas,
+            authorizer=self.authorizer,
+            mapping_rules=MappingRules(config.ssl_principal_mapping_rules),
+            tls=TlsContext(config.tls_options(), server=True) if config.ssl_keystore_location else None,
+            users=Users(runtime, config.sasl_users_file, self._stored_users) if uses_sasl else None,
+            max_connections=min(config.max_connections, files_for_connections),
         )
         self.endpoints: dict[str, Endpoint] = {}
         """The advertised address of each listener, once the broker has started."""
@@ -155,6 +163,7 @@ class Broker:
         broker would serve other machines without authentication, or would ignore the namespace's ACLs, or if the
         cluster needs `metadata upgrade`."""
         check_listeners(self.config)
+        self.service.tasks.spawn(self.service.scheduler.grant_turns(), name="turns")
         try:
             await self._formats.require_current()
             self._gate.stops_readers = True
@@ -182,6 +191,8 @@ class Broker:
         self._aborts.start()
         self.service.tasks.spawn(repeat("checking connections", self._check_connections, 1.0), name="deadlines")
         self.service.tasks.spawn(repeat("expiring fetch sessions", self.fetch_sessions.expire, 10.0), name="sessions")
+        reviews = repeat("reviewing the clients' accounts", self.service.accounts.review, REVIEW_SECONDS)
+        self.service.tasks.spawn(reviews, name="accounts")
         log.info("broker %d serves %s", self.cluster.node_id, ", ".join(map(str, self.endpoints.values())))
 
     async def stop(self) -> None:
@@ -191,13 +202,18 @@ class Broker:
         await self._membership.stop()
         parts = self._health, self._retention, self.cleaner, self.partitions, self.coordinators, self._notices
         await asyncio.gather(*(each.close() for each in parts))
-        for close in (Connection.close, Connection.abort):
-            for connection in list(self.service.connections):
-                close(connection)
-            deadline = self.runtime.now() + DRAIN_SECONDS
-            while self.service.connections and self.runtime.now() < deadline:  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
+        for connection in list(self.service.connections):
+            connection.close()
+        await self._until_connections_end()
+        for connection in list(self.service.connections):
+            connection.abort()
+        await self._until_connections_end()
         await self.service.tasks.close()
+
+    async def _until_connections_end(self) -> None:
+        deadline = self.runtime.now() + DRAIN_SECONDS
+        while self.service.connections and self.runtime.now() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
 
     def _shut_out_if_restored(self) -> None:
         if self._gate.pending and (self.authorizer.enabled or self.service.users):

@@ -69,6 +69,8 @@ class Users:
         self._passwords = _read_passwords(path) if path else {}
         self.secret = runtime.uuid().encode()
         """The random key from which the SCRAM salts of users without stored credentials are derived."""
+        self._derived: dict[tuple[bytes, str], Credential] = {}
+        """By name and mechanism: the credentials of the file's users, each of which takes milliseconds to derive."""
 
     def password(self, name: bytes) -> bytes | None:
         """Return a user's password in the file."""
@@ -76,9 +78,26 @@ class Users:
             self._version = version
             try:
                 self._passwords = _read_passwords(self._path)
+                self._derived.clear()
             except ConfigurationError as error:
                 log.warning("keeping the previous SASL users: %s", error)
         return self._passwords.get(name)
+
+    def salt(self, name: bytes) -> bytes:
+        """Return the SCRAM salt for a name without stored credentials, whether or not the file has it."""
+        return hmac.digest(self.secret, name, "sha256")
+
+    def derived_credential(self, name: bytes, mechanism: str) -> Credential:
+        """Return the SCRAM credential of a user in the file. All other names share one that no client can know."""
+        password = self.password(name)
+        if password is None:
+            name = b""
+            password = self.secret
+        credential = self._derived.get((name, mechanism))
+        if credential is None:
+            credential = Credential.from_password(mechanism, password, self.salt(name), MIN_ITERATIONS)
+            self._derived[name, mechanism] = credential
+        return credential
 
     def credential(self, name: bytes, mechanism: str) -> Credential | None:
         """Return a user's stored credential, unless the file has that user."""
@@ -135,7 +154,9 @@ class Authentication:
         self._header, self._nonce = match[1], match[5] + self._nonce
         self._name = match[4].replace(b"=2C", b",").replace(b"=3D", b"=")
         stored = self._users.credential(self._name, self._mechanism)
-        salt, iterations = (stored.salt, stored.iterations) if stored else (self._salt(), MIN_ITERATIONS)
+        salt, iterations = (
+            (stored.salt, stored.iterations) if stored else (self._users.salt(self._name), MIN_ITERATIONS)
+        )
         response = b"r=%s,s=%s,i=%d" % (self._nonce, b64encode(salt), iterations)
         self._transcript = b"%s,%s," % (match[3], response)
         return response
@@ -146,16 +167,13 @@ class Authentication:
         if match is None or match[2] != b64encode(self._header) or not match[3].endswith(self._nonce):
             raise self._failure("the message is malformed")
         password, stored = self._users.password(self._name), self._users.credential(self._name, self._mechanism)
-        credential = stored or Credential.from_password(self._mechanism, password or b"", self._salt(), MIN_ITERATIONS)
+        credential = stored or self._users.derived_credential(self._name, self._mechanism)
         function, transcript, proof = HASHES[self._mechanism], self._transcript + match[1], b64decode(match[4])
         signature = hmac.digest(credential.stored_key, transcript, function)
         client_key = bytes(a ^ b for a, b in zip(proof, signature, strict=False))
         matches = hmac.compare_digest(hashlib.new(function, client_key).digest(), credential.stored_key)
         self._finish(matches and len(proof) == len(signature) and (stored or password) is not None)
         return b"v=" + b64encode(hmac.digest(credential.server_key, transcript, function))
-
-    def _salt(self) -> bytes:
-        return hmac.digest(self._users.secret, self._name, "sha256")
 
     def _finish(self, valid: bool) -> None:
         if not valid:

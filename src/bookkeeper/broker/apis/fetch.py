@@ -81,7 +81,9 @@ class FetchApi:
             return self._failure(request, response, fetch, denial)
 
         if fetch.batches:
-            self._traffic.bytes_out[partition.topic.name] += sum(map(len, fetch.batches))
+            size = sum(map(len, fetch.batches))
+            self._traffic.bytes_out[partition.topic.name] += size
+            request.account.fetched_bytes += size
         elif fetch.error is not None:
             return self._failure(request, response, fetch, fetch.error)
         elif not partition.is_readable(read_committed=request.body["isolation_level"] == READ_COMMITTED):
