@@ -44,6 +44,9 @@ def fill_ledger_disk(nemesis: Nemesis, fault: Fault) -> bool:
 FULL, ONLY_RESERVE = 0.04, 2.5 * (1 << 20) / CAPACITY
 """Free shares of a disk at which a bookie is read-only, and at which its journal has room only for recovery."""
 
+ALMOST_FULL = 0.05 + 1 / CAPACITY
+"""The least free share at which a bookie is still writable."""
+
 
 def leave_free(cluster: SimulatedCluster, name: str, share: float) -> None:
     """Set the share of a bookie's disk that other programs leave free, and have the bookie notice it."""

@@ -36,7 +36,8 @@ from bookkeeper.topics.replicas import MIN_INSYNC
 
 from ...checkers.history import Violation
 from ...checkers.leaks import check_leaks
-from ...faults.disks import FULL, ONLY_RESERVE, leave_free
+from ...faults.disks import ALMOST_FULL, FULL, ONLY_RESERVE, leave_free
+from ...world.disk import CAPACITY
 from ..broker.brokers import SimulatedBrokers
 from ..broker.client import CLIENT_ID, RETRIABLE, KafkaClient, KafkaRecord, encode_batch
 from ..broker.formats import AUTHORIZER, FormatSwitch
@@ -358,6 +359,7 @@ class BrokerWorkload(Preset):
 
     async def _fill_disks(self) -> None:
         """Keep the bookies full until the group has rebalanced, and has committed every acknowledged record."""
+        await self._almost_fill_disks()
         shares = [FULL, FULL, FULL, self.rng.choice((1.0, FULL, ONLY_RESERVE))]
         for name, share in zip(self.rng.sample(self.cluster.names, self.bookies), shares, strict=True):
             leave_free(self.cluster, name, share)
@@ -374,6 +376,16 @@ class BrokerWorkload(Preset):
         self.counts["groups on full disks"] += 1
         for name in self.cluster.names:
             leave_free(self.cluster, name, 1.0)
+
+    async def _almost_fill_disks(self) -> None:
+        """Vary the headroom around the least that the topic needs, so that brokers refuse some batches."""
+        for _ in range(self.rng.randrange(5)):
+            share = ALMOST_FULL + self.rng.choice((0, 2_000, 20_000, 200_000)) / CAPACITY
+            for name in self.cluster.names:
+                leave_free(self.cluster, name, share)
+            await asyncio.sleep(self.rng.uniform(0.5, 3))
+        for broker in self.brokers.running.values():
+            self.counts["batches refused for space"] += broker.traffic.errors["Produce", "KAFKA_STORAGE_ERROR"]
 
     async def _cut_bookies_off(self, name: str) -> None:
         """Keep a broker from the bookies until the producers have finished, which they must do without it."""
