@@ -101,7 +101,7 @@ def a_list_keeps_the_parts_that_it_has_read(monkeypatch):
     monkeypatch.setattr(lists, "read_parts", read_parts)
 
 
-@mutation(BROKER)
+@mutation(Seeds("broker", violation="starved"))
 def a_greedy_client_never_waits_for_a_turn(monkeypatch):
     monkeypatch.setattr(Scheduler, "_time_left", lambda self, account, now: 1000.0)
 
