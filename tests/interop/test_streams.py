@@ -267,6 +267,9 @@ async def test_deleted_segments(client: str, writes: Streams, other: Streams, ou
     seen += expect(await writer.write(some(3, 21)), some(3, 21), 20)
     await writer.close()
     await both_read(writes, other, log, seen[13:])
+    ledger_ids = {segment.ledger_id for segment in (await ours.namespace.info(log)).segments}
+    await ours.delete(log)  # Java's ledgers lack the creator's id that a deletion needs
+    assert ledger_ids.isdisjoint([each async for each in ours.namespace.client.list_ledgers()])
 
 
 @EACH
