@@ -1,6 +1,6 @@
-"""Every process of a cluster is upgraded as in docs/upgrade/from-earlier.md, under Kafka clients and an ingest.
+"""Every process of a cluster is upgraded as in docs/upgrade/upgrading.md, under Kafka clients and an ingest.
 
-From 0.3.0 on, the old release already enforces ACLs and compacts a topic, and both must work after every step.
+The old release already enforces ACLs and compacts a topic, and both must work after every step.
 """
 
 import asyncio
