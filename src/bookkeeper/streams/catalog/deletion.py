@@ -93,8 +93,9 @@ def oldest_first(segment_names: Sequence[str]) -> list[str]:
 async def require_sole_user(
     tx: TreeTransaction, paths: LogPaths, records: Mapping[str, Node], lock: EphemeralNode
 ) -> None:
-    """Raise `LockError` unless the caller's `lock` is the only member of a stream's locks, given the stream's records.
+    """Raise `LockError` unless the caller holds the write lock, and nobody else holds or awaits a lock of the stream.
 
+    `records` are the stream's root and the records below it, and `lock` is the caller's ephemeral record in the lock.
     The commit then fails if the caller loses the lock. Raises `StreamNotFoundError` if there are no records.
     """
     if not records:
@@ -123,7 +124,10 @@ async def _read_segments(tx: TreeTransaction, paths: LogPaths, names: Sequence[s
 
 
 async def _read_contents(tx: TreeTransaction, paths: LogPaths, records: Mapping[str, Node]) -> StreamContents:
-    """Read a stream's segments, given its other records. Raises `StreamError` or `Unsupported` if it is damaged."""
+    """Return all that deleting a stream must know. `records` are its records apart from the segments, which this reads.
+
+    Raises `StreamError` or `Unsupported` if a record is damaged.
+    """
     segment_names = await tx.children(paths.segments)
     segment_paths = [paths.segment(name) for name in segment_names]
     allocated_ledger_id = None
@@ -142,11 +146,11 @@ async def _read_ledgers(
     ledgers: StreamLedgers, segments: Sequence[SegmentMetadata], allocated_ledger_id: int | None = None
 ) -> list[_Ledger]:
     """Read the metadata of the segments' ledgers and of the allocated one, and return those that must be deleted."""
-    segment_by_ledger: dict[int, SegmentMetadata | None] = {}
+    segment_by_ledger: dict[int, SegmentMetadata | None] = {}  # None for the allocated ledger, unless a segment uses it
     if allocated_ledger_id is not None:
         segment_by_ledger[allocated_ledger_id] = None
     for segment in segments:
-        if segment.stored_ledger_id is not None:
+        if segment.stored_ledger_id is not None:  # a segment that compaction has emptied has no ledger
             segment_by_ledger[segment.stored_ledger_id] = segment
 
     async def read(ledger_id: int) -> _Ledger | None:
@@ -157,23 +161,28 @@ async def _read_ledgers(
 
 
 async def _read_ledger(ledgers: StreamLedgers, ledger_id: int, segment: SegmentMetadata | None) -> _Ledger | None:
-    """Describe the ledger of a segment, or with None the one that was allocated for the next segment.
+    """Read a ledger's metadata, and return what deleting the ledger takes.
 
-    Return None if the ledger is gone, or if another one has taken its id.
+    `segment` is the segment that it stores, or None for the ledger that was allocated for the next segment.
+    Return None if there is nothing to delete: the ledger is gone, or its metadata shows that it has another use.
     """
-    own_id = ledgers.mark.encode()
+    own_creator_id = ledgers.mark.encode()
     try:
         found = await ledgers.versioned_metadata(ledger_id)
     except NoSuchLedgerOnMetadataError:
         return None
     except MetadataSerializationError:  # damaged metadata is deleted whatever its creator's id is
-        return _Ledger(ReleasedLedger(ledger_id, own_id, version=None))
+        return _Ledger(ReleasedLedger(ledger_id, own_creator_id, version=None))
 
     metadata = found.value
-    belongs_to_stream = is_unused(metadata) if segment is None else stores(segment)(metadata)
+    if segment is None:
+        belongs_to_stream = is_unused(metadata)
+    else:
+        is_ledger_of_segment = stores(segment)  # an application may have reused the id of a deleted ledger
+        belongs_to_stream = is_ledger_of_segment(metadata)
     if not belongs_to_stream:
         return None
-    creator_id = metadata.custom_metadata.get(MARK, own_id)
+    creator_id = metadata.custom_metadata.get(MARK, own_creator_id)  # preparing stores ours if the ledger has none
     return _Ledger(
         ReleasedLedger(ledger_id, creator_id, found.version),
         needs_fencing=segment is not None and not metadata.closed,
@@ -182,21 +191,24 @@ async def _read_ledger(ledgers: StreamLedgers, ledger_id: int, segment: SegmentM
 
 
 async def _delete_records(tx: TreeTransaction, stream: StreamContents, ledgers: Sequence[ReleasedLedger]) -> None:
-    """Delete all records of a stream, and release its ledgers."""
+    """Delete all records of a stream, and release its ledgers: list them for deletion after the commit."""
     paths = stream.paths
     for path in stream.record_paths:
         is_subscriber = path.startswith(f"{paths.subscribers}/")
         if not is_subscriber:  # a Spark job stores its position without a lock, which must not hold the deletion up
-            await tx.get(path)
+            await tx.get(path)  # makes the commit fail if the record has changed
         tx.delete(path)
 
+    # The records outside the stream's root: its settings, truncation mark and index of offloaded segments.
     for path, directory in paths.external_records(stream.incarnation).items():
         node = await tx.get(path)
-        is_left_to_sweep = node is not None and directory.has_nested_children  # an offload job has just created it
+        # An index can exist only if an offload job has just created it. It may have children, which would fail the
+        # commit, so it is left to maintenance (`stale_records`).
+        is_left_to_sweep = node is not None and directory.has_nested_children
         if not is_left_to_sweep:
             tx.delete(path)
 
-    await retire_name(tx, paths)
+    await retire_name(tx, paths)  # so that a later stream of this name rejects this one's positions
     for ledger in ledgers:
         release(tx, paths.namespace, ledger)
 
@@ -208,9 +220,11 @@ class _Step(NamedTuple):
     """The outcome of one transaction of a `LockedDeletion`."""
 
     released: Sequence[ReleasedLedger] = ()
+    """The ledgers whose segments it has deleted, and which must be deleted next."""
     is_last: bool = False
+    """Whether it has deleted the stream itself."""
     unprepared: Sequence[_Ledger] = ()
-    """If there are any, the transaction has changed nothing."""
+    """The ledgers that must first be fenced or get a creator's id. If there are any, it has changed nothing."""
 
 
 class LockedDeletion:
@@ -240,9 +254,10 @@ class LockedDeletion:
                     raise
                 step_size //= 2
                 continue
+            # A step has either unprepared ledgers, after which the next round repeats it, or released ones.
             await gather_bounded(self._prepare, step.unprepared, AT_ONCE)
-            obsolete_paths = await delete_released(self._ledgers, self._paths.namespace, step.released)
-            await delete_paths(self._tree, obsolete_paths)
+            tracking_paths = await delete_released(self._ledgers, self._paths.namespace, step.released)
+            await delete_paths(self._tree, tracking_paths)
             is_done = step.is_last
         await drop_name(self._tree, self._paths)
 
@@ -251,14 +266,19 @@ class LockedDeletion:
         records = await read_subtree(tx, self._paths)
         await require_sole_user(tx, self._paths, records, self._lock)
         if self._paths.version in records:
-            check_layout(records[self._paths.version].data, self._paths)
+            check_layout(records[self._paths.version].data, self._paths)  # raises during a rename
         return records
 
     async def _delete_next(self, step_size: int, tx: TreeTransaction) -> _Step:
-        """Delete the whole stream if it has at most `step_size` segments, and otherwise that many of its oldest."""
+        """Delete the whole stream if it has at most `step_size` segments, and otherwise that many of its oldest.
+
+        If some of their ledgers must be prepared first, change nothing and return those.
+        """
         records = await self._read_records(tx)
         incarnation = records[self._paths.root].write_id
-        await tx.get(self._paths.truncation(incarnation))  # whoever replaces a segment's ledger also writes this record
+        # Whoever replaces a segment's ledger also writes the truncation mark. Reading the mark makes this commit fail
+        # then, so that it cannot release the old ledger and leak the new one.
+        await tx.get(self._paths.truncation(incarnation))
         segment_names = oldest_first(await tx.children(self._paths.segments))
         if count_segments(segment_names) > step_size:
             return await self._delete_oldest(tx, segment_names, step_size)
@@ -273,7 +293,10 @@ class LockedDeletion:
         return _Step(released, is_last=True)
 
     async def _delete_oldest(self, tx: TreeTransaction, segment_names: Sequence[str], count: int) -> _Step:
-        """Delete the `count` oldest segments. If they end within a page, a new page gets the rest of it."""
+        """Delete the `count` oldest segments, or only return those of their ledgers that must be prepared first.
+
+        A page is one record with many segments. If the deleted ones end within a page, a new page gets the rest of it.
+        """
         names = _names_holding(segment_names, count)
         segments = await _read_segments(tx, self._paths, names)
         ledgers = await _read_ledgers(self._ledgers, segments[:count])
@@ -285,13 +308,14 @@ class LockedDeletion:
             tx.delete(self._paths.segment(name))
         rest_of_page = segments[count:]
         if rest_of_page:
-            mark = await load_mark(self._tree, self._paths)
+            mark = await load_mark(self._tree, self._paths)  # the new page must not undo a concurrent truncation
             replace_with_pages(tx, self._paths, mark, old_names=(), segments=rest_of_page)
         for ledger in ledgers:
             release(tx, self._paths.namespace, ledger.released)
         return _Step([ledger.released for ledger in ledgers])
 
     def _unprepared(self, ledgers: Sequence[_Ledger]) -> list[_Ledger]:
+        """Select the ledgers that need `_prepare`, apart from those for which it has run already."""
         return [
             ledger
             for ledger in ledgers
@@ -299,6 +323,7 @@ class LockedDeletion:
         ]
 
     async def _prepare(self, ledger: _Ledger) -> None:
+        """Make a ledger safe to release: stop its writer, and make it distinguishable from a later one with its id."""
         ledger_id = ledger.released.ledger_id
         if ledger.needs_fencing:
             await self._ledgers.fence(ledger_id)
@@ -336,6 +361,7 @@ class FoundStreams(Generic[T]):
     idle: Sequence[IdleStream]
     need_lock: Sequence[LogPaths]
     confirmation: T
+    """The result of the caller's `confirm`."""
 
 
 async def find_idle(
@@ -356,14 +382,14 @@ async def find_idle(
     async def read_ledgers(stream: StreamContents) -> list[_Ledger]:
         return await _read_ledgers(ledgers, stream.segments, stream.allocated_ledger_id)
 
-    # These three reads are independent, so they share one round trip.
+    # These three reads are independent, so they share one round trip. The first is only cached, for the commit.
     prefetching = tx.prefetch(_released_paths(candidates))
     reading = gather_bounded(read_ledgers, candidates, AT_ONCE)
     ledger_lists, confirmation = await both(overlapped(prefetching, reading), confirm())
 
     idle = []
     for contents, stream_ledgers in zip(candidates, ledger_lists, strict=True):
-        if all(ledger.is_prepared for ledger in stream_ledgers):
+        if all(ledger.is_prepared for ledger in stream_ledgers):  # only a `LockedDeletion` prepares ledgers
             idle.append(IdleStream(contents, [ledger.released for ledger in stream_ledgers]))
     idle_paths = {stream.contents.paths for stream in idle}
     need_lock = [paths for paths in existing if paths not in idle_paths]
@@ -375,10 +401,7 @@ async def _prefetch_records(tx: TreeTransaction, streams: Sequence[LogPaths]) ->
     records = []
     directories = []
     for paths in streams:
-        records += [paths.top, paths.root, paths.retired, paths.retired_names]
-        records += [layout.RECEIPTS.below(paths.namespace), released_directory(paths.namespace)]
-        records += [directory.below(paths.namespace) for directory in layout.PER_STREAM_DIRECTORIES]
-        records += [directory.below(paths.root) for directory in layout.STREAM_DIRECTORIES]
+        records += _fixed_paths(paths)
         directories += [paths.top, paths.root, *_stream_directories(paths)]
     await tx.prefetch(records, directories)
 
@@ -386,16 +409,25 @@ async def _prefetch_records(tx: TreeTransaction, streams: Sequence[LogPaths]) ->
     dependent_records: list[str] = []  # their paths follow from the first reads
     for paths in streams:
         root = await tx.peek(paths.root)
-        if root is None or await tx.peek(paths.segments) is None:
+        if root is None or await tx.peek(paths.segments) is None:  # a root with only subscribers is no stream
             continue
         existing.append(paths)
         dependent_records += paths.external_records(incarnation=root.write_id)
         for directory in _stream_directories(paths):
             names = await tx.children(directory)
-            if len(names) <= MAX_SEGMENTS:
+            if len(names) <= MAX_SEGMENTS:  # with more, the stream is not idle
                 dependent_records += [f"{directory}/{name}" for name in names]
     await tx.prefetch(dependent_records)
     return existing
+
+
+def _fixed_paths(paths: LogPaths) -> list[str]:
+    """Return the records that deleting a stream reads, as far as their paths follow from the stream's name alone."""
+    records = [paths.top, paths.root, paths.retired, paths.retired_names]
+    records += [layout.RECEIPTS.below(paths.namespace), released_directory(paths.namespace)]
+    records += [directory.below(paths.namespace) for directory in layout.PER_STREAM_DIRECTORIES]
+    records += [directory.below(paths.root) for directory in layout.STREAM_DIRECTORIES]
+    return records
 
 
 def _stream_directories(paths: LogPaths) -> list[str]:
@@ -404,7 +436,11 @@ def _stream_directories(paths: LogPaths) -> list[str]:
 
 
 async def _contents_if_idle(tx: TreeTransaction, paths: LogPaths) -> StreamContents | None:
-    """Read a stream, or return None if its records show that deleting it needs its lock."""
+    """Read a stream, or return None if its records show that deleting it needs its lock.
+
+    That is so if it is in use, damaged or being renamed, or if one transaction cannot do the job: the stream is too
+    large, or compaction's ledgers or an index of offloaded files must be deleted first.
+    """
     is_long = count_segments(await tx.children(paths.segments)) > MAX_SEGMENTS
     has_compaction_ledgers = bool(await tx.children(paths.compaction))
     version = await tx.peek(paths.version)
@@ -419,6 +455,7 @@ async def _contents_if_idle(tx: TreeTransaction, paths: LogPaths) -> StreamConte
         return None
 
     incarnation = records[paths.root].write_id
+    # Without a lock, only the deletion of the mark keeps the commit from hitting a later stream of this name.
     lacks_truncation_mark = await tx.peek(paths.truncation(incarnation)) is None
     is_offloaded = await tx.peek(paths.offload(incarnation)) is not None
     if lacks_truncation_mark or is_offloaded:
@@ -442,10 +479,13 @@ def _released_paths(streams: Collection[StreamContents]) -> list[str]:
 async def delete_idle(tx: TreeTransaction, stream: IdleStream) -> None:
     """Delete an idle stream's records. After the commit, pass its ledgers to `delete_released`."""
     await _delete_records(tx, stream.contents, stream.ledgers)
+
+    # Also delete the record `<namespace>/<stream name>`, if it exists only as the parent of this stream's root.
     name_path = stream.contents.paths.top
     name_record = await tx.peek(name_path)
-    is_plain_directory = name_record is not None and not name_record.data
-    has_nested_streams = [*await tx.children(name_path)] != [layout.STREAM_ROOT]
+    is_plain_directory = name_record is not None and not name_record.data  # a nested namespace has data
+    children = await tx.children(name_path)  # as before this transaction, so still with the root
+    has_nested_streams = list(children) != [layout.STREAM_ROOT]
     if is_plain_directory and not has_nested_streams:
         tx.delete(name_path)
 
@@ -456,5 +496,5 @@ async def delete_directory_if_empty(tx: TreeTransaction, path: str) -> None:
     if node is None or node.data:
         return
     if not await tx.children(path):
-        await tx.get(path)
+        await tx.get(path)  # makes the commit fail if the directory has got data since
         tx.delete(path)

@@ -45,7 +45,10 @@ def release(tx: TreeTransaction, namespace: str, ledger: ReleasedLedger) -> None
 
 
 async def delete_released(ledgers: StreamLedgers, namespace: str, released: Sequence[ReleasedLedger]) -> list[str]:
-    """Delete ledgers whose release is committed, and return the paths of the records that are no longer needed."""
+    """Delete ledgers whose release is committed. Return the paths of their tracking records, for the caller to delete.
+
+    A restore defers the deletion of ledgers. Their records must then stay, and are not returned.
+    """
 
     async def delete(ledger: ReleasedLedger) -> bool:
         return await ledgers.delete_released(ledger.ledger_id, ledger.creator_id, ledger.version)

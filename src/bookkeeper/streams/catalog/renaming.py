@@ -38,6 +38,7 @@ class Renaming:
         self._target = target
         self._lock = lock
         self._both_names = RENAMING + f"{source.name} {target.name}".encode()
+        """The data of both streams' `version` records while this rename is done in steps."""
 
     async def run(self) -> None:
         """Rename the stream, with its subscribers and settings, or finish an interrupted rename.
@@ -56,7 +57,7 @@ class Renaming:
                 await self._finish_in_steps()
 
         is_nested_in_old_name = self._target.top.startswith(f"{self._source.top}/")
-        if not is_nested_in_old_name:
+        if not is_nested_in_old_name:  # after renaming `a` to `a/b`, the old name is the new one's directory
             await drop_name(self._tree, self._source)
 
     async def _rename_at_once(self, tx: TreeTransaction) -> None:
@@ -67,17 +68,20 @@ class Renaming:
     async def _begin_steps(self, tx: TreeTransaction) -> None:
         """Create an empty stream under the new name, and keep other clients out of both streams."""
         await self._claim_new_name(tx)
-        await self._read_source(tx)
+        await self._require_sole_user(tx)
         for path, data in self._target.records().items():
             tx.make(path, data)
         tx.put(self._target.version, self._both_names)
         tx.put(self._source.version, self._both_names)
 
+        # A writer that has lost its lock does not read `version` again, but each of its changes compares the version of
+        # the highest segment number. Writing the same number again makes those changes fail.
         highest_segment = await tx.get(self._source.segments)
         assert highest_segment is not None
-        tx.put(self._source.segments, highest_segment.data)  # its new version fails a former writer's next change
+        tx.put(self._source.segments, highest_segment.data)
 
     async def _finish_in_steps(self) -> None:
+        """Move all of the stream's records, in as many transactions as the store's limits require."""
         step_size = MOVED_AT_ONCE
         is_done = False
         while not is_done:  # each round moves segments, or halves the step
@@ -94,27 +98,40 @@ class Renaming:
         if not segment_names:
             await self._move_other_records(tx)
             return True
-        await self._read_source(tx)
+        await self._require_sole_user(tx)
         await self._move_segments(tx, segment_names[:step_size])
         return False
 
     async def _claim_new_name(self, tx: TreeTransaction) -> None:
-        """Check that the new name is free, and end what belongs to the stream only under its old name."""
+        """Make the changes with which every rename begins: retire the old name, and delete the truncation mark.
+
+        Raises `StreamExistsError` if the new name is taken.
+        """
         stream = await load_stream(self._tree, self._source)
         if await tx.get(self._target.root) is not None:
             raise StreamExistsError(f"stream {self._target.name} already exists")
 
-        await retire_name(tx, self._source)
+        await retire_name(tx, self._source)  # so that a later stream of the old name rejects this one's positions
         either_name_was_used = stream.retired or await is_retired(self._tree, self._target)
         if either_name_was_used:
             tx.make(self._target.reused)  # so that positions in new segments differ from an earlier stream's
 
-        # Deleting the truncation mark fails the truncations and compactions that are in flight. Records with children
-        # are left to the next sweep.
-        for path, directory in self._source.external_records(stream.incarnation).items():
+        await self._end_incarnation(tx, stream.incarnation)
+
+    async def _end_incarnation(self, tx: TreeTransaction, incarnation: int) -> None:
+        """Delete the records whose paths have the old stream's incarnation, since the renamed stream gets a new one.
+
+        Deleting the truncation mark fails the truncations and compactions that are in flight. The index of offloaded
+        segments can have children, and is left to maintenance (`stale_records`).
+        """
+        for path, directory in self._source.external_records(incarnation).items():
             if directory.scope is layout.Scope.INCARNATION and not directory.has_nested_children:
-                await tx.get(path)
+                await tx.get(path)  # makes the commit fail if the record is changed or created meanwhile
                 tx.delete(path)
+
+    async def _require_sole_user(self, tx: TreeTransaction) -> None:
+        """Raise `LockError` if another client uses the old stream. The commit fails if the caller loses its lock."""
+        await self._read_source(tx)
 
     async def _read_source(self, tx: TreeTransaction) -> dict[str, Node]:
         """Return the old stream's records apart from its segments. Raises `LockError` if another client uses it."""
@@ -129,17 +146,23 @@ class Renaming:
 
     async def _move_other_records(self, tx: TreeTransaction) -> None:
         """Move the stream's records apart from its segments, and release the caller's lock."""
-        for path, node in (await self._read_source(tx)).items():
-            await tx.get(path)
+        records = await self._read_source(tx)
+        for path, node in records.items():
+            await tx.get(path)  # makes the commit fail if the record has changed, so that no update is lost
             tx.delete(path)
             new_path = self._target.root + path.removeprefix(self._source.root)
             if path == self._source.root:
-                tx.make(new_path, node.data)  # writing an existing root would change its incarnation
+                # A rename in steps has created the root. Writing it would change its write id, the incarnation.
+                tx.make(new_path, node.data)
             elif path == self._source.version:
-                tx.put(new_path, LAYOUT_VERSION)
-            elif path != self._lock.path:
+                tx.put(new_path, LAYOUT_VERSION)  # replaces the two names, and so lets clients in again
+            elif path != self._lock.path:  # the caller's lock member is only deleted
                 tx.put(new_path, node.data)
 
+        await self._move_external_records(tx)
+
+    async def _move_external_records(self, tx: TreeTransaction) -> None:
+        """Move the records that are outside the stream's root and are named after the stream, such as its settings."""
         for directory in layout.PER_STREAM_DIRECTORIES:
             if directory.scope is layout.Scope.STREAM_NAME:
                 old_path = directory.child_for(self._source.namespace, self._source.name)

@@ -47,7 +47,10 @@ def _has_bit(bitmap: int, name_hash: int) -> bool:
 
 
 def shows_retired(paths: LogPaths, child: Node | None, bitmap: Node | None) -> bool:
-    """Like `is_retired`, given the records at `paths.retired` and `paths.retired_names`."""
+    """Like `is_retired`, from records that the caller has read. None stands for a missing record.
+
+    `child` is the record of the name's hash (`paths.retired`), and `bitmap` is its parent (`paths.retired_names`).
+    """
     if child is not None:
         return True
     return bitmap is not None and _has_bit(_decode_bitmap(bitmap.data), paths.name_hash)
@@ -64,13 +67,19 @@ async def retire_name(tx: TreeTransaction, paths: LogPaths) -> None:
     await tx.prefetch([paths.segments, paths.retired, paths.retired_names])
     highest_segment = await tx.get(paths.segments)
     had_segments = highest_segment is not None and parse_max_segment(highest_segment.data, paths.segments) > 0
-    was_retired = shows_retired(paths, await tx.peek(paths.retired), await tx.peek(paths.retired_names))
+    # A retired name stays retired, so the commit need not depend on these two records.
+    child = await tx.peek(paths.retired)
+    bitmap = await tx.peek(paths.retired_names)
+    was_retired = shows_retired(paths, child, bitmap)
     if had_segments and not was_retired:
         tx.make(paths.retired)
 
 
 async def fold_retired(tree: RecordTree, namespace: str) -> None:
-    """Set the bit of each child in the bitmap, and delete the children whose bits an earlier call has set."""
+    """Replace the records of single retired names by bits in the bitmap, which takes two calls for each.
+
+    The first sets the bit, and the next deletes the record. So a reader of both never misses a name that is moving.
+    """
     directory = layout.RETIRED_NAMES.below(namespace)
     names = await child_names(tree, directory)
     hashes = [int(name) for name in names if name.isdecimal() and int(name) < NAME_HASHES]
@@ -78,6 +87,7 @@ async def fold_retired(tree: RecordTree, namespace: str) -> None:
         return
 
     async def set_bits(tx: TreeTransaction) -> int:
+        """Set the bits of all `hashes`, and return the bitmap as it was before."""
         node = await tx.get(directory)
         old_bitmap = 0 if node is None else _decode_bitmap(node.data)
         new_bitmap = old_bitmap

@@ -55,7 +55,10 @@ def store_marker(tx: TreeTransaction, path: str, marker: Marker) -> None:
 
 
 async def update_marker(tree: RecordTree, path: str, change: Callable[[Node | None], Marker | None]) -> None:
-    """Replace a marker with the one that `change` returns for the sink's record, unless that is None."""
+    """Replace a sink's marker with the result of `change`, which runs again after a conflict.
+
+    `change` gets the sink's record, or None if there is none. It returns the new marker, or None to change nothing.
+    """
 
     async def update(tx: TreeTransaction) -> None:
         changed = change(await tx.get(path))
@@ -72,7 +75,10 @@ async def is_confirmed(tree: RecordTree, path: str, run: str) -> bool:
 
 
 async def note_confirmed(tree: RecordTree, path: str, run: str) -> None:
-    """Record that a pinned receipt confirms this run's publish, unless the sink is gone."""
+    """Record that this run's publish has a confirming receipt that does not expire, so a retry need not pin another.
+
+    `path` is the sink's. Nothing is stored if the sink is gone.
+    """
 
     async def store(tx: TreeTransaction) -> None:
         if await tx.get(path) is not None:
@@ -82,16 +88,24 @@ async def note_confirmed(tree: RecordTree, path: str, run: str) -> None:
 
 
 def fits_one_publish(limits: TransactionLimits, namespace: str, run_path: str, stream_names: list[str]) -> bool:
-    """Return whether one transaction can certainly publish a segment to each of these streams, which may repeat."""
+    """Return whether one transaction can certainly publish some segments. `stream_names` has the stream of each.
+
+    This measures dummy operations that are at least as large as the real ones.
+    """
     longest_name = max(stream_names, key=len)
     longest_path = LogPaths(namespace, longest_name).segment(completed_name(0))
-    per_segment: list[Operation] = [Create(longest_path, bytes(SEGMENT_BYTES)), Delete(token_path(run_path, 0))]
-    per_stream: list[Operation] = [
-        Write(longest_path, bytes(COUNTER_BYTES)),
-        Write(longest_path, bytes(COUNTER_BYTES)),
-        Write(longest_path, bytes(MARKER_BYTES)),
+    per_segment: list[Operation] = [
+        Create(longest_path, bytes(SEGMENT_BYTES)),  # the segment's record
+        Delete(token_path(run_path, ledger_id=0)),  # the record that tracks its ledger until then
     ]
-    return limits.fits(per_segment * len(stream_names) + per_stream * len(set(stream_names)))
+    per_stream: list[Operation] = [
+        Write(longest_path, bytes(COUNTER_BYTES)),  # the highest segment number
+        Write(longest_path, bytes(COUNTER_BYTES)),  # the highest transaction id
+        Write(longest_path, bytes(MARKER_BYTES)),  # room for the sink's marker
+    ]
+    segment_count = len(stream_names)
+    stream_count = len(set(stream_names))
+    return limits.fits(per_segment * segment_count + per_stream * stream_count)
 
 
 async def delete_sink(tree: RecordTree, namespace: str, sink: str, expected: Version) -> None:
@@ -102,7 +116,8 @@ async def delete_sink(tree: RecordTree, namespace: str, sink: str, expected: Ver
         node = await tx.get(path)
         if node is None:
             return
-        if node.version != expected or await _has_runs(tx, path):
+        is_in_use = node.version != expected or await _has_runs(tx, path)
+        if is_in_use:
             raise StreamConflictError(f"sink {sink} is in use: stop its query first")
         await _delete_records(tx, path)
 
@@ -110,9 +125,12 @@ async def delete_sink(tree: RecordTree, namespace: str, sink: str, expected: Ver
 
 
 async def delete_sink_if_unused(tree: RecordTree, namespace: str, sink: str) -> Marker | None:
-    """Delete a sink without runs that has never published, or whose targets are all gone.
+    """Delete a sink that protects no stream from duplicates: it has no marker, or the streams it wrote to are all gone.
 
-    Return its marker if it had one that is now gone. Raises `StreamMetadataError` if the marker is unreadable.
+    A sink stays while it has staging runs, because those track its unpublished ledgers.
+
+    Return the marker that this call has removed, or None if it has removed none.
+    Raises `StreamMetadataError` if the marker is unreadable.
     """
     path = sink_path(namespace, sink)
 
@@ -120,29 +138,49 @@ async def delete_sink_if_unused(tree: RecordTree, namespace: str, sink: str) -> 
         node = await tx.get(path)
         if node is None:
             return None
-        marker = decode_marker(node.data, path) if node.data else None
-        if marker is not None and not await _are_targets_gone(tx, namespace, marker):
+        has_marker = bool(node.data)
+        if not has_marker:
+            await _delete_unless_it_has_runs(tx, path)
             return None
-        if marker is not None and marker.state is State.PUBLISHING:
-            tx.put(path, b"")  # the publish cannot be finished, and would keep the sink's runs from being collected
+
+        marker = decode_marker(node.data, path)
+        if not await _are_targets_gone(tx, namespace, marker):
+            return None
+        if marker.state is State.PUBLISHING:
+            # A publish of several transactions is unfinished, and without its streams always will be. Clean-up spares
+            # the runs that such a marker names, so erase only the marker. A later call deletes the sink, once
+            # clean-up has deleted its runs.
+            tx.put(path, b"")
             return marker
-        if await _has_runs(tx, path):
-            return None
-        await _delete_records(tx, path)
-        return marker
+        was_deleted = await _delete_unless_it_has_runs(tx, path)
+        return marker if was_deleted else None
 
     return await transact(tree, delete_if_unused)
 
 
 async def _are_targets_gone(tx: TreeTransaction, namespace: str, marker: Marker) -> bool:
-    """Return whether a sink's targets are known and none exists. The commit then fails if one is created."""
-    target_paths = [f"{namespace}/{name}" for name in marker.targets or ()]
+    """Return whether all streams that a sink has published to are gone. The commit then fails if one is created.
+
+    Return False if the marker does not list them, as those of earlier releases do not.
+    """
+    if not marker.targets:
+        return False
+    target_paths = [f"{namespace}/{name}" for name in marker.targets]
     await tx.prefetch(target_paths)
     nodes = [await tx.get(path) for path in target_paths]
-    return bool(nodes) and all(node is None for node in nodes)
+    return all(node is None for node in nodes)
+
+
+async def _delete_unless_it_has_runs(tx: TreeTransaction, path: str) -> bool:
+    """Delete the sink at `path` unless it has staging runs, and return whether it is deleted."""
+    if await _has_runs(tx, path):
+        return False
+    await _delete_records(tx, path)
+    return True
 
 
 async def _has_runs(tx: TreeTransaction, path: str) -> bool:
+    """Return whether a sink has staging runs: batches that are being written, or are not cleaned up yet."""
     return bool(await tx.children(f"{path}/{STAGING}"))
 
 

@@ -11,7 +11,7 @@ namespace, or belongs to another application.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -31,6 +31,7 @@ FIRST_POSITION = DLSN(1, 0, 0)
 
 
 def _is_directory(node: Node) -> bool:
+    """Return whether a record may be a mere directory of streams: it has no data, and is not ephemeral."""
     return not node.data and not node.session
 
 
@@ -53,7 +54,10 @@ async def drop_name(tree: RecordTree, paths: LogPaths) -> None:
 
 
 async def drop_unused_names(tree: RecordTree, namespace: str) -> list[str]:
-    """Delete all directories without a stream below them. Return the names that were found to have a stream's root."""
+    """Delete all directories without a stream below them. Return the names that were found to have a stream's root.
+
+    This walks the namespace one level at a time. A directory is in use if anything but directories is below it.
+    """
     directories: dict[str, Node] = {}  # parents first
     used_paths: set[str] = set()
     names_with_root = []
@@ -63,18 +67,20 @@ async def drop_unused_names(tree: RecordTree, namespace: str) -> list[str]:
         children = []
         for path, names in zip(level, listings, strict=True):
             children += [f"{path}/{name}" for name in names if not is_reserved(name)]
-            if any(is_reserved(name) for name in names):
+            has_metadata = any(is_reserved(name) for name in names)  # such as a stream's root
+            if has_metadata:
                 used_paths.update(_with_ancestors(namespace, path))
             if layout.STREAM_ROOT in names:
                 names_with_root.append(path.removeprefix(f"{namespace}/"))
 
         own_directories = await _own_directories(tree, namespace, children)
-        for path in set(children).difference(own_directories):
+        foreign_paths = set(children).difference(own_directories)  # neither entered nor deleted
+        for path in foreign_paths:
             used_paths.update(_with_ancestors(namespace, parent_of(path)))
         directories |= own_directories
         level = list(own_directories)
 
-    unused_paths = [path for path in reversed(directories) if path not in used_paths]
+    unused_paths = [path for path in reversed(directories) if path not in used_paths]  # children first
     await delete_each(tree, [Delete(path, directories[path].version) for path in unused_paths])
     return names_with_root
 
@@ -82,7 +88,8 @@ async def drop_unused_names(tree: RecordTree, namespace: str) -> list[str]:
 async def _own_directories(tree: RecordTree, namespace: str, paths: Sequence[str]) -> dict[str, Node]:
     """Read records, and return those that are directories of streams and not another application's records.
 
-    Below the top level, an empty record beside one with data may be another application's too, as in a ledgers root.
+    Another application's records may be empty too, such as some in the directory where a BookKeeper cluster keeps its
+    ledgers. So one record with data or a session rules out all its siblings, except directly below the namespace.
     """
     nodes = await tree.get_many(paths)
     found = {path: node for path, node in zip(paths, nodes, strict=True) if node is not None}
@@ -96,44 +103,58 @@ async def _own_directories(tree: RecordTree, namespace: str, paths: Sequence[str
 async def drop_late_subscribers(tree: RecordTree, namespace: str, names: Sequence[str]) -> None:
     """Delete the roots that readers have created again, by storing a position after their stream was deleted.
 
-    `names` are those that have a stream's root.
+    `names` are the names that have a root, as `drop_unused_names` returns them. Real streams among them are skipped.
     """
     streams = [LogPaths(namespace, name) for name in names]
     segment_directories = await tree.get_many([paths.segments for paths in streams])
     for paths, segment_directory in zip(streams, segment_directories, strict=True):
         is_stream = segment_directory is not None
-        if not is_stream and await transact(tree, partial(_delete_root_without_stream, paths)):
+        if is_stream:
+            continue
+        was_deleted = await transact(tree, partial(_delete_root_without_stream, paths))
+        if was_deleted:
             await drop_name(tree, paths)
 
 
 async def _delete_root_without_stream(paths: LogPaths, tx: TreeTransaction) -> bool:
-    """Delete a root that has only subscribers, and return whether it was deleted.
+    """Delete a stream's root if it holds only what readers of a deleted stream have left. Return whether it did so.
 
-    It stays while a reader holds a lock. It also stays if a position is at the start, because an application may
-    register a subscriber before it creates the stream.
+    Storing a subscriber's position or taking a read lock creates the root, even if the stream does not exist.
     """
     children = await tx.children(paths.root)
-    has_only_subscribers = {layout.SUBSCRIBERS.name, layout.READ_LOCK.name}.issuperset(children)
-    if not has_only_subscribers:
+    created_by_readers = {layout.SUBSCRIBERS.name, layout.READ_LOCK.name}
+    if not created_by_readers.issuperset(children):  # the stream was created meanwhile, or is half created
         return False
 
     records = await read_subtree(tx, paths)
-    has_reader = any(node.session for node in records.values())
-    positions = [node.data for path, node in records.items() if parent_of(path) == paths.subscribers and node.data]
-    awaits_stream = any(DLSN.parse(position.decode("latin-1")) <= FIRST_POSITION for position in positions)
+    has_reader = any(node.session for node in records.values())  # only the members of locks are ephemeral
+    awaits_stream = _has_subscriber_at_start(paths, records)
     if has_reader or awaits_stream:
         return False
 
     for path in records:
-        await tx.get(path)
+        await tx.get(path)  # makes the commit fail if a reader has changed the record since
         tx.delete(path)
     return True
+
+
+def _has_subscriber_at_start(paths: LogPaths, records: Mapping[str, Node]) -> bool:
+    """Return whether the records below a stream's root have a subscriber whose position is at the stream's start.
+
+    An application may have registered such a subscriber for a stream that it is about to create, so it must be kept.
+    """
+    for path, node in records.items():
+        is_subscriber = parent_of(path) == paths.subscribers
+        has_position = is_subscriber and bool(node.data)
+        if has_position and DLSN.parse(node.data.decode("latin-1")) <= FIRST_POSITION:
+            return True
+    return False
 
 
 async def drop_external_records(tree: RecordTree, namespace: str, known_streams: Collection[str]) -> None:
     """Delete the settings, truncation marks and offload indexes of the names that no stream has.
 
-    `known_streams` are names that need not be checked.
+    `known_streams` are names that the caller has found in use, and that are skipped without a read.
     """
     for directory in layout.PER_STREAM_DIRECTORIES:
         directory_path = directory.below(namespace)
@@ -141,6 +162,7 @@ async def drop_external_records(tree: RecordTree, namespace: str, known_streams:
             name = directory.stream_of(child)
             if name in known_streams:
                 continue
+            # After a conflict the next sweep tries again. A child whose name is no stream's is left alone.
             with suppress(StreamConflictError, RecordRefused, InvalidStreamNameError):
                 paths = LogPaths(namespace, stream_name(name))
                 await _drop_external_record(tree, paths, directory, f"{directory_path}/{child}")
@@ -150,11 +172,14 @@ async def _drop_external_record(tree: RecordTree, paths: LogPaths, directory: la
     """Delete a stream's record in one of the per-stream directories, unless a stream has that name."""
 
     async def delete_if_unused(tx: TreeTransaction) -> None:
-        if await tx.get(paths.root) is None:
+        if await tx.get(paths.root) is None:  # the commit fails if the stream is created meanwhile
             tx.delete(path)
 
-    if await tree.get(paths.root, fresh=True) is not None:
+    is_name_in_use = await tree.get(paths.root, fresh=True) is not None
+    if is_name_in_use:
         return
-    if directory.has_nested_children:  # its name has an incarnation, which no later stream can have
+    if directory.has_nested_children:
+        # This is an offload index, whose children must go first. That is safe outside the transaction: its path has
+        # the deleted stream's incarnation, so no later stream of this name can use it.
         await delete_paths(tree, await child_paths(tree, path, fresh=True))
     await transact(tree, delete_if_unused)

@@ -57,8 +57,11 @@ class Mark:
     """The name and contents of the newest receipt of a truncation, which replaces the earlier ones."""
 
     def cut(self, freed: int) -> Cut:
-        """Describe this truncation for a receipt. `freed` is the highest number of a segment that is to be deleted."""
-        if self.receipt is not None:
+        """Describe this truncation for a receipt, from which a restore can repeat it.
+
+        `freed` is the highest number of a segment that is to be deleted.
+        """
+        if self.receipt is not None:  # the new receipt replaces this one, and so must cover its segments too
             _, previous = self.receipt
             freed = max(freed, previous.freed)
         return Cut(stored_text(self.before), stored_text(self.discarded), self.offset, freed)
@@ -91,11 +94,13 @@ def require_unchanged(tx: TreeTransaction, mark: Mark) -> None:
 
 
 async def require_incarnation(tx: TreeTransaction, paths: LogPaths, mark_path: str) -> None:
-    """Tie a transaction to the stream that has this truncation mark, whatever changes the mark undergoes.
+    """Make the commit fail unless the stream that owns the truncation mark at `mark_path` still exists.
 
+    Only the mark's existence is checked, so a concurrent truncation causes no conflict.
     Raises `StreamNotFoundError` once that stream is gone, and `StreamMetadataError` while it is being renamed.
     """
     if await tx.peek(mark_path) is None:
+        # A rename in steps deletes the mark first. `check_layout` then raises the error that says how to finish it.
         version = await tx.peek(paths.version)
         if version is not None:
             check_layout(version.data, paths)
@@ -108,7 +113,7 @@ async def read_mark(tree: RecordTree, paths: LogPaths) -> Mark | None:
     root = await tree.get(paths.root)
     if root is None:
         raise paths.not_found()
-    path = paths.truncation(root.write_id)
+    path = paths.truncation(incarnation=root.write_id)
     node = await tree.get(path, fresh=True)
     return None if node is None else _decode(path, node)
 
@@ -117,30 +122,43 @@ async def load_mark(tree: RecordTree, paths: LogPaths) -> Mark:
     """Read a stream's truncation mark, after creating it if needed. Raises the errors of `read_mark`."""
 
     async def read_or_create(tx: TreeTransaction) -> Mark | None:
+        """Return the mark if it exists. Otherwise create it and return None, because its version is not known yet."""
         root = await tx.peek(paths.root)
         if root is None:
             raise paths.not_found()
-        path = paths.truncation(root.write_id)
+        incarnation = root.write_id
+        path = paths.truncation(incarnation)
         node = await tx.peek(path)
         if node is not None:
             return _decode(path, node)
-
-        version = await tx.get(paths.version)
-        if version is None:
-            raise paths.not_found()
-        check_layout(version.data, paths)
-        root_now = await tree.get(paths.root)
-        if root_now is None or root_now.write_id != root.write_id:  # a deleted stream's mark must not come back
-            raise Conflict(f"stream {paths.name} was deleted")
-        tx.make(path)
+        await _create_mark(tx, tree, paths, incarnation)
         return None
 
-    mark = await transact(tree, read_or_create)
-    if mark is None:  # it was created just now
-        mark = await read_mark(tree, paths)
-    if mark is None:
+    existing_mark = await transact(tree, read_or_create)
+    if existing_mark is not None:
+        return existing_mark
+    new_mark = await read_mark(tree, paths)
+    if new_mark is None:  # the stream was deleted or renamed right after the commit
         raise paths.not_found()
-    return mark
+    return new_mark
+
+
+async def _create_mark(tx: TreeTransaction, tree: RecordTree, paths: LogPaths, incarnation: int) -> None:
+    """Create a stream's empty mark, unless it is missing because the stream was deleted or is being renamed.
+
+    Such a mark must never come back, because other transactions take it as proof that their stream exists.
+    """
+    version = await tx.get(paths.version)  # makes the commit fail if a deletion or a rename comes first
+    if version is None:
+        raise paths.not_found()
+    check_layout(version.data, paths)  # raises during a rename
+
+    # `version` may belong to a later stream of this name. Read the root again, past the transaction's cache, to tell.
+    root = await tree.get(paths.root)
+    is_same_stream = root is not None and root.write_id == incarnation
+    if not is_same_stream:
+        raise Conflict(f"stream {paths.name} was deleted")
+    tx.make(paths.truncation(incarnation))
 
 
 async def create_marks(tx: TreeTransaction, streams: Sequence[LogPaths]) -> None:
@@ -152,10 +170,13 @@ async def create_marks(tx: TreeTransaction, streams: Sequence[LogPaths]) -> None
     for paths in streams:
         root = await tx.peek(paths.root)
         version = await tx.peek(paths.version)
-        if root is None or version is None or version.data != LAYOUT_VERSION:
+        if root is None or version is None:
             continue
-        await tx.get(paths.version)
-        tx.make(paths.truncation(root.write_id))
+        is_being_renamed = version.data != LAYOUT_VERSION
+        if is_being_renamed:
+            continue
+        await tx.get(paths.version)  # makes the commit fail if a deletion or a rename comes first
+        tx.make(paths.truncation(incarnation=root.write_id))
 
 
 class _Stored(NamedTuple):
