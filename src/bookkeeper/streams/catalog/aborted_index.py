@@ -77,7 +77,10 @@ class StoredAbortedIndex:
         return IndexHead() if node is None else _HEAD.decode(node.data, self._paths.aborted)
 
     async def raise_head(self, *, decided: int = 0, pruned: int = 0) -> None:
-        """Raise the head's stamps to at least these. This creates the head if the index has none."""
+        """Advance the head's two stamps to at least these values, creating the head if the index has none.
+
+        A stamp never decreases, so an omitted one stays as it is.
+        """
 
         def raised(node: Node | None) -> bytes:
             head = self._decode_head(node)
@@ -93,16 +96,22 @@ class StoredAbortedIndex:
         await delete_paths(self._tree, [self.page_path(number) for number in numbers])
 
     async def _update(self, path: str, change: Callable[[Node | None], bytes]) -> None:
-        """Replace a record's data with the result of `change`, unless the stream is gone."""
+        """Replace a record's data with the result of `change`, which gets the record, or None if it is missing.
+
+        If there is something to write, raises `StreamNotFoundError` once this index's stream is gone.
+        """
 
         async def update(tx: TreeTransaction) -> None:
-            if self._mark_path is not None:
+            if self._mark_path is not None:  # all paths are known, so one request can read them
                 await tx.prefetch([path, self._paths.aborted, self._mark_path])
             node = await tx.get(path)
             data = change(node)
-            if node is None or node.data != data:
-                await require_incarnation(tx, self._paths, await self._find_mark())
-                tx.put(path, data)
+            if node is not None and node.data == data:
+                return
+            # Without this check, a late write could reach the index of a later stream with the same name.
+            mark_path = await self._find_mark()
+            await require_incarnation(tx, self._paths, mark_path)
+            tx.put(path, data)
 
         await transact(self._tree, update)
 
@@ -110,6 +119,6 @@ class StoredAbortedIndex:
         """Return the path of the truncation mark of the stream that this index was opened for."""
         if self._mark_path is None:
             mark = await load_mark(self._tree, self._paths)
-            await self._check_identity()
+            await self._check_identity()  # the mark was found by the stream's name, which another may have taken
             self._mark_path = mark.path
         return self._mark_path

@@ -112,7 +112,10 @@ class LedgerAllocator(Generic[L]):
         self.phase = ALLOCATION.after(self.phase, event)
 
     async def allocate(self) -> L:
-        """Return the next segment's ledger, created if needed. Calls must not overlap. Raises `NotOwnerError`."""
+        """Return the next segment's ledger, created if needed. Calls must not overlap.
+
+        Raises `NotOwnerError` if another writer has taken over, and `StreamStateError` once the allocator has failed.
+        """
         if self.phase is Phase.READY and self._ready is not None:
             return self._ready
         if self.phase is not Phase.EMPTY:
@@ -128,7 +131,7 @@ class LedgerAllocator(Generic[L]):
         await self._announce(ledger)
         self._ready = ledger
         self._step(Event.MADE)
-        if self._leftover_id is not None:
+        if self._leftover_id is not None:  # the record no longer names it, so its former owner cannot use it
             leftover_id = self._leftover_id
             self._leftover_id = None
             await self._delete(leftover_id)
@@ -144,6 +147,7 @@ class LedgerAllocator(Generic[L]):
         try:
             written = await self._commit([Write(self._path, encode_number(ledger_id), self._version)])
         except (RecordChanged, NoSuchRecord, NotOwnerError, LockError) as error:
+            # The write was refused, so the next writer will not find this ledger in the record and delete it.
             self._step(Event.LOST)
             self._given_up = ledger
             await self._delete(ledger_id)
@@ -178,8 +182,10 @@ class LedgerAllocator(Generic[L]):
 
     def refused(self, error: BaseException) -> None:
         """Record that a segment failed to start. Keep its ledger for a retry only if it is certainly still unused."""
+        # Any other exception, such as a cancellation, may have interrupted a commit that the store has applied.
         is_outcome_unknown = not isinstance(error, BookKeeperError) or getattr(error, "maybe_applied", False)
-        if is_outcome_unknown or isinstance(error, NotOwnerError):
+        has_new_owner = isinstance(error, NotOwnerError)  # who deletes the ledger as a leftover
+        if is_outcome_unknown or has_new_owner:
             self._step(Event.LOST)
             self._given_up = self._ready
             self._ready = None

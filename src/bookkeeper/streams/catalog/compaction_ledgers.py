@@ -49,12 +49,17 @@ class TrackingRecord(NamedTuple):
     """How many milliseconds the replaced ledgers stay, for readers that still use them."""
 
     def seconds_left(self, now_ms: int, grace: float | None) -> float:
-        """Return the seconds until the ledgers may be deleted. `grace` overrides the stored grace period."""
-        if grace is None:
-            grace = self.grace / 1000
-        if self.kind != REPLACED or not grace:
+        """Return the seconds until the ledgers may be deleted, which is 0 or less once they may.
+
+        `grace` is a grace period in seconds that overrides the stored one. For a draft, use `draft_seconds_left`.
+        """
+        if self.kind != REPLACED:  # no segment has used the ledger, so it has no readers
             return 0.0
-        return grace - (now_ms - self.time) / 1000
+        grace_seconds = self.grace / 1000 if grace is None else grace
+        if grace_seconds == 0:  # even if the stored time is ahead of this clock
+            return 0.0
+        elapsed_seconds = (now_ms - self.time) / 1000
+        return grace_seconds - elapsed_seconds
 
 
 async def list_tracking_records(tree: RecordTree, paths: LogPaths) -> list[TrackingRecord]:
@@ -73,10 +78,10 @@ async def list_tracking_records(tree: RecordTree, paths: LogPaths) -> list[Track
 
 async def _tracked_ledgers(tree: RecordTree, record: TrackingRecord) -> dict[int, LedgerCheck]:
     """Return the ids of a record's ledgers, each with the check that tells it from a later ledger with that id."""
-    if record.kind != REPLACED:
+    if record.kind != REPLACED:  # the record's name has its only ledger, which compaction created with a creator's id
         return {record.ledger_id: is_marked}
     node = await tree.get(record.path)
-    if node is None:
+    if node is None:  # another client has deleted the ledgers and the record
         return {}
     segments = [decode_segment(line) for line in node.data.splitlines()]
     return {segment.stored_ledger_id: stores(segment) for segment in segments if segment.stored_ledger_id is not None}
@@ -95,7 +100,8 @@ async def fits_a_rename(tree: RecordTree, paths: LogPaths) -> bool:
     record_paths = [record.path for record in await list_tracking_records(tree, paths)]
     nodes = await tree.get_many(record_paths)
     creations = [Create(path, node.data) for path, node in zip(record_paths, nodes, strict=True) if node is not None]
-    return tree.limits.fits(4 * creations)  # it also deletes them, and moves the stream's other records
+    # Moving a record takes a creation and a deletion. As much room again is reserved for the stream's other records.
+    return tree.limits.fits(4 * creations)
 
 
 class CompactionLedgers:
@@ -116,20 +122,27 @@ class CompactionLedgers:
     async def allow_compaction(self, tx: TreeTransaction) -> None:
         """Raise `Overtaken` if the stream is being deleted, and make the commit fail if its deletion begins.
 
-        The commit also records that a compaction of the stream has begun.
+        The commit also creates the directory `compaction`, whose existence shows that the stream may be compacted.
         """
-        directory = await tx.get(self._paths.compaction)
+        directory = await tx.get(self._paths.compaction)  # a deletion writes it, in `stop_compactions`
         if directory is None:
             tx.make(self._paths.compaction)
             return
-        deleter_lock = directory.data.decode()
-        if deleter_lock and await tx.peek(deleter_lock) is not None:
+        deleter_lock_member = directory.data.decode()
+        if not deleter_lock_member:
+            return
+        # A deletion that has failed leaves the path behind, but its lock member is gone.
+        is_deleter_active = await tx.peek(deleter_lock_member) is not None
+        if is_deleter_active:
             raise Overtaken("it is being deleted")
 
     def add_draft(
         self, tx: TreeTransaction, ledger_id: int, source: SegmentMetadata, now_ms: int, intent_deletion: Operation
     ) -> None:
-        """Register the new ledger that will copy the segment `source`, in place of the ledger's intent."""
+        """Register the new ledger that will copy the segment `source` as a draft.
+
+        `intent_deletion` deletes the record that has tracked the ledger since before its creation (`intents`).
+        """
         tx.include(intent_deletion)
         tx.put(self._draft_path(ledger_id), _encode_draft(source, now_ms))
 
@@ -167,20 +180,29 @@ class CompactionLedgers:
     ) -> float:
         """Return the seconds until a draft counts as abandoned, which is `grace` seconds after its last heartbeat.
 
-        Return 0 if the segment that it copies is no longer among the stream's `segments`.
+        The result is 0 or less if it may be deleted now, and infinite if there is no draft to delete any more.
+        `segments` are the stream's current segments.
         """
         node = await self._tree.get(record.path, fresh=True)
-        if node is None:
+        if node is None:  # it was committed or discarded after it was listed
             return math.inf
-        heartbeat_ms, _, source = node.data.partition(b"\n")
-        if not grace or not heartbeat_ms.isdigit():
+        if grace == 0:  # even if the heartbeat is ahead of this clock
             return 0.0
-        if decode_segment(source) not in segments:
+        heartbeat_ms, _, encoded_source = node.data.partition(b"\n")
+        has_heartbeat = heartbeat_ms.isdigit()
+        if not has_heartbeat:
             return 0.0
-        return grace - (now_ms - int(heartbeat_ms)) / 1000
+        is_source_current = decode_segment(encoded_source) in segments
+        if not is_source_current:  # the segment that the draft copies has changed or is gone
+            return 0.0
+        silent_seconds = (now_ms - int(heartbeat_ms)) / 1000
+        return grace - silent_seconds
 
     async def discard(self, ledger_id: int) -> None:
-        """Delete a draft, unless it has already become part of the stream."""
+        """Delete a draft's ledger and record, unless the draft was already committed or discarded.
+
+        The draft first becomes an `unused` record. That fails a concurrent commit, and still tracks the ledger.
+        """
         unused = TrackingRecord(f"{self._paths.compaction}/{UNUSED}_{ledger_id}", UNUSED, ledger_id)
 
         async def withdraw(tx: TreeTransaction) -> bool:
@@ -190,7 +212,8 @@ class CompactionLedgers:
             tx.put(unused.path, b"")
             return True
 
-        if await transact(self._tree, withdraw):
+        was_withdrawn = await transact(self._tree, withdraw)
+        if was_withdrawn:
             await self.delete(unused)
 
     async def delete(self, record: TrackingRecord, segments: Sequence[SegmentMetadata] = ()) -> None:
@@ -200,17 +223,24 @@ class CompactionLedgers:
         """
         used_ids = {segment.stored_ledger_id for segment in segments}
         if record.kind == DRAFT and record.ledger_id not in used_ids:
-            await self.discard(record.ledger_id)
+            await self.discard(record.ledger_id)  # its compaction may be about to commit it
             return
-        for ledger_id, check in (await _tracked_ledgers(self._tree, record)).items():
-            if ledger_id not in used_ids and await self._ledgers.delete(ledger_id, check):
+        tracked = await _tracked_ledgers(self._tree, record)
+        for ledger_id, check in tracked.items():
+            if ledger_id in used_ids:
+                continue
+            is_gone = await self._ledgers.delete(ledger_id, check)  # False if another ledger has taken the id
+            if is_gone:
                 self.deleted.append(ledger_id)
         await delete_if_present(self._tree, record.path)
 
     # --- before the stream is deleted ---
 
     async def stop_compactions(self, lock_member: str) -> None:
-        """Make the stream's running compactions fail, and refuse new ones while the record `lock_member` exists."""
+        """Make the stream's running compactions fail, and refuse new ones while the caller holds the write lock.
+
+        `lock_member` is the path of the caller's ephemeral record in that lock. `allow_compaction` looks for it.
+        """
 
         async def store(tx: TreeTransaction) -> None:
             if await tx.get(lock_member) is not None:  # otherwise the deletion reports the lost lock
@@ -227,7 +257,7 @@ class CompactionLedgers:
             records = await list_tracking_records(self._tree, self._paths)
             if not records:
                 return
-            await check_identity()
+            await check_identity()  # after the listing, to prove that these records are not a later stream's
             for record in records:
                 await self.delete(record)
 

@@ -102,12 +102,14 @@ class RecordedLedgers:
         except LedgerExistError:
             await self._forget(ledger_id)
             return None
-        except (NotEnoughBookiesError, IncorrectParameterError):  # after other errors the ledger may exist
+        except (NotEnoughBookiesError, IncorrectParameterError):
+            # No ledger was created. After any other error it may exist, so its intent must stay.
             await self._forget(ledger_id)
             raise
 
     async def _forget(self, ledger_id: int) -> None:
-        with suppress(BookKeeperError):  # maintenance removes it
+        """Try to delete a ledger's intent. After a failure, maintenance deletes it."""
+        with suppress(BookKeeperError):
             await delete_if_present(self._tree, self._path(ledger_id))
 
     def id_of(self, ledger: LedgerWriter) -> int:
@@ -138,11 +140,12 @@ class RecordedLedgers:
         except NoSuchLedgerOnMetadataError:
             return []
         creator_id = metadata.custom_metadata.get(MARK)
-        if creator_id is None:
+        if creator_id is None:  # maintenance could not tell the ledger from a later one with its id
             return []
-        if await self._tree.get(self._path(ledger_id), fresh=True) is not None:
+        has_intent = await self._tree.get(self._path(ledger_id), fresh=True) is not None
+        if has_intent:
             return []
-        await create_if_missing(self._tree, self._directory)
+        await create_if_missing(self._tree, self._directory)  # the operation below fails without its parent
         return [Create(self._path(ledger_id), self._encode_intent(creator_id.decode(errors="replace")))]
 
 
@@ -169,7 +172,7 @@ async def read_intents(tree: RecordTree, namespace: str) -> list[StoredIntent] |
     nodes = await tree.get_many([f"{directory}/{name}" for name in names])
     found = []
     for name, node in zip(names, nodes, strict=True):
-        if node is None:
+        if node is None:  # it was deleted or claimed after the listing
             continue
         path = f"{directory}/{name}"
         ledger_id = int(name.removesuffix(CLAIMED))
@@ -191,7 +194,10 @@ async def update_intent(tree: RecordTree, stored: StoredIntent, changed: Intent)
 
 
 async def claim_intent(tree: RecordTree, stored: StoredIntent) -> StoredIntent:
-    """Rename an intent, so that no writer can use its ledger any more. Raises like `update_intent`."""
+    """Rename an intent, so that no writer can use its ledger any more, and return it with its new path.
+
+    A writer's transaction that starts a segment deletes the old path, and so fails. Raises like `update_intent`.
+    """
     claimed = replace(stored, path=stored.path + CLAIMED)
 
     async def claim(tx: TreeTransaction) -> None:
@@ -209,6 +215,7 @@ async def delete_intent(tree: RecordTree, claimed: StoredIntent) -> None:
 
 
 async def _require_unchanged(tx: TreeTransaction, stored: StoredIntent) -> None:
+    """Raise `RecordChanged` unless the intent is still as it was read. The commit fails if it changes later."""
     node = await tx.get(stored.path)
     if node is None or Intent.decode(node.data, stored.path) != stored.intent:
         raise RecordChanged(f"another client has changed {stored.path}", stored.path)

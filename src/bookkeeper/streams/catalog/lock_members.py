@@ -39,8 +39,10 @@ def member_prefix(client: str, session: int) -> str:
 
 
 def member_data(client: str, process: int) -> bytes:
-    """Return the data of a member: the client id, and the process id if it is known and there is room for it."""
-    is_identified_by_name = "_" not in client  # otherwise other clients take all of the data for the client id
+    """Return the data of a member: the client id, followed by the process id if possible. `process` is 0 if unknown."""
+    # `_` separates the parts of a member's name, so `identity` cannot parse a client id that contains one. Other
+    # clients then take all of the data for the client id, and nothing may be added to it.
+    is_identified_by_name = "_" not in client
     if process and is_identified_by_name:
         return f"{client} (process {process})".encode()
     return client.encode()

@@ -97,13 +97,19 @@ class LogLock:
             raise LockError(f"the lock {self._directory} is not held: it is {self.state.value}")
 
     async def condition(self) -> list[Operation]:
-        """Like `guard`, but read nothing while the lock is certain. Only the transaction then verifies it."""
+        """Return checks that make a metadata transaction fail unless the lock is held.
+
+        Unlike `guard`, this saves the read of the store as long as the session seems alive.
+        """
         if self.is_certain:
             return [Check(self.member.path)]
         return await self.guard()
 
     async def commit(self, operations: Sequence[Operation]) -> Written:
-        """Commit a transaction only while the lock is held. Waits and raises like `guard` if it is not."""
+        """Commit operations only while the lock is held, and return the new versions of the written records.
+
+        Waits and raises like `guard` if it is not held.
+        """
         checks = await self.condition()
         try:
             return await self._tree.commit([*operations, *checks])
@@ -121,12 +127,13 @@ class LogLock:
         Waits while the lock is reacquired after a lost session. Raises `NotOwnerError` or `LockError` if not held.
         """
         for attempt in range(GUARD_ATTEMPTS):
-            member = self.member
+            member = self.member  # raises once the lock is lost, and changes when `_keep` has reacquired it
             has_session = not member.lost.is_set()
+            # The store may have ended the session before this process notices, so the member must be read too.
             if has_session and await self._tree.get(member.path, fresh=True) is not None:
                 return [Check(member.path)]
             await asyncio.sleep(BACKOFF.pause(attempt))
-        self.check()
+        self.check()  # if the lock was lost during the last pause, raise the error that names its new owner
         raise LockError(f"lock {self._directory} was not reacquired after the metadata session ended")
 
     async def acquire(self, timeout: float | None = 30.0) -> None:
@@ -145,10 +152,11 @@ class LogLock:
 
         async def create_and_enter(tx: TreeTransaction) -> None:
             tx.make(self._directory)
-            await tx.flush()
+            await tx.flush()  # the directory must exist before a member is created in it
             try:
                 await self.acquire(timeout)
             except NoSuchRecord as error:
+                # Another client may delete a lock without members. After a `Conflict`, this function runs again.
                 raise Conflict(f"{self._directory} was deleted") from error
 
         await transact(self._tree, create_and_enter)
@@ -199,11 +207,15 @@ class LogLock:
     # --- acquiring ---
 
     async def _take(self, timeout: float | None) -> EphemeralNode:
-        """Join the queue, and return this client's member once it owns the lock. Leave the queue after an error."""
+        """Join the queue, and return this client's member once it owns the lock. Leave the queue after an error.
+
+        Raises `NotOwnerError` after `timeout` seconds. None waits indefinitely, and 0 does not wait for another client.
+        """
         may_wait = timeout != 0
         if not may_wait:  # joining the queue in vain would tell the owner that the lock is contended
             owner = await self._owner()
-            if owner is not None and owner not in self._former:
+            is_held_by_another = owner is not None and owner not in self._former
+            if is_held_by_another:
                 raise self._taken_by(owner)
 
         member = await self._enter()
@@ -214,7 +226,8 @@ class LogLock:
             return member
         except BaseException as error:
             await self._leave(member)
-            if isinstance(error, TimeoutError) and deadline.expired():
+            has_waited_too_long = isinstance(error, TimeoutError) and deadline.expired()  # not a request's own timeout
+            if has_waited_too_long:
                 raise self._taken_by(await self._owner()) from None
             raise
 
@@ -232,7 +245,7 @@ class LogLock:
                 await self._leave(await entering)
 
         try:
-            return await shielded(entering)
+            return await shielded(entering)  # a cancellation lets the request finish, so that `undo` gets the member
         except asyncio.CancelledError:
             self._undoing = self._runtime.spawn(undo(), name="stream-lock:undo")
             raise
@@ -244,7 +257,10 @@ class LogLock:
             log.warning("could not leave lock %s; it is released when the session ends: %s", self._directory, error)
 
     async def _until_first(self, member: EphemeralNode, *, wait: bool) -> None:
-        """Return once no other client is ahead of `member` in the queue. Without `wait`, raise `NotOwnerError` then."""
+        """Return once no other client is ahead of `member` in the queue.
+
+        If one is ahead and `wait` is False, raise `NotOwnerError`. Raises `LockError` if `member` has expired.
+        """
         own_name = member.path.rpartition("/")[2]
         while True:  # each round follows the departure of a member that was ahead
             queue = await self._members()
@@ -257,14 +273,16 @@ class LogLock:
             owner = await self._identity(ahead[0])
             is_own_leftover = owner in self._former  # the store has not yet expired this lock's previous session
             if is_own_leftover:
-                if len(ahead) == 1:
+                is_next_in_queue = len(ahead) == 1
+                if is_next_in_queue:
                     return
-                owner = await self._identity(ahead[1])
+                owner = await self._identity(ahead[1])  # this client gets the lock when the leftover expires
 
-            has_owner_left = owner is None
+            has_owner_left = owner is None  # since the listing, which the next round repeats
             if wait:
                 self.on_queued()
-                await self._until_gone(self._path_of(ahead[-1]), member)
+                predecessor = ahead[-1]
+                await self._until_gone(self._path_of(predecessor), member)
             elif not has_owner_left:
                 raise self._taken_by(owner)
 
@@ -301,6 +319,7 @@ class LogLock:
         from_name = identity(member_name)
         if from_name is not None:
             return from_name
+        # The name has an older form, or the client id contains `_`. The member's data is then the client id.
         node = await self._tree.get(self._path_of(member_name))
         return None if node is None else Identity(node.data.decode(errors="replace"), node.session)
 
@@ -316,11 +335,11 @@ class LogLock:
         """Reacquire the lock after each lost session, until another client owns it."""
         pauses = Pauses(BACKOFF)
         while True:
-            await member.lost.wait()
+            await member.lost.wait()  # returns at once after a failed attempt, so the loop also retries
             self._former.add(Identity(self._client, member.session))
             self.on_change()
             try:
-                member = await self._take(0)
+                member = await self._take(timeout=0)  # no queueing: if another client owns the lock, it is lost
                 await self._validate(member, pauses)
             except (NotOwnerError, NoSuchRecord) as error:
                 self._give_up(error)
@@ -345,13 +364,15 @@ class LogLock:
     async def _validate(self, member: EphemeralNode, pauses: Pauses) -> None:
         """Check with the `validate` callback that a lock reacquired after a lost session is still safe to use.
 
-        Transient errors are retried while the lock is held, and any other error releases it.
+        Its `NotOwnerError` means that another client has owned the lock meanwhile. That, like an unexpected error or a
+        cancellation, releases `member` and propagates. Errors of the store and the stream are retried. If the new
+        session ends first, return without a result: `_keep` then reacquires and validates the lock again.
         """
         try:
             while self.validate is not None and not member.lost.is_set():
                 try:
                     return await self.validate()
-                except NotOwnerError:
+                except NotOwnerError:  # must not be retried by the next clause
                     raise
                 except (MetadataError, StreamError) as error:
                     log.warning("could not validate lock %s: %s; retrying", self._directory, error)

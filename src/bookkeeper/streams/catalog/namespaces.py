@@ -55,7 +55,11 @@ async def resolve(tree: RecordTree, path: str) -> Bound:
 
 
 async def unbind(tree: RecordTree, path: str, *, force: bool = False) -> None:
-    """Remove a namespace's link to its cluster. Raises `NamespaceNotEmptyError` if there are streams, unless forced."""
+    """Erase the cluster address that `bind` has stored for a namespace.
+
+    Raises `NamespaceNotBoundError` if there is no such record, and `NamespaceNotEmptyError` if there are streams,
+    unless `force` is set.
+    """
 
     async def remove_binding(tx: TreeTransaction) -> None:
         if await tx.get(path) is None:
@@ -64,7 +68,8 @@ async def unbind(tree: RecordTree, path: str, *, force: bool = False) -> None:
         if streams and not force:
             raise NamespaceNotEmptyError(f"namespace {path} has streams, such as {streams[0]}: delete them first")
         tx.put(path, b"")
-        if not streams:  # remaining streams must never be bound to another cluster
+        # The cluster's instance id stays while there are streams, so that they are never opened with another cluster.
+        if not streams:
             tx.delete(layout.CLUSTER.below(path))
 
     await transact(tree, remove_binding)

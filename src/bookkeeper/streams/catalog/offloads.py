@@ -72,14 +72,17 @@ async def add_copy(tree: RecordTree, paths: LogPaths, incarnation: int, copy: Of
 
     async def add(tx: TreeTransaction) -> None:
         mark = await load_mark(tree, paths)
-        if mark.path != paths.truncation(incarnation):
+        is_same_stream = mark.path == paths.truncation(incarnation)  # a mark's path has its stream's incarnation
+        if not is_same_stream:
             raise StreamConflictError(f"stream {paths.name} was deleted and recreated during the offload")
         if await _is_listed(tx, path, copy):
             return
-        if mark.before.segment > copy.segment.number:
+        is_segment_truncated = copy.segment.number < mark.before.segment
+        if is_segment_truncated:
             raise SegmentTruncatedError(f"stream {paths.name} was truncated during the offload; run it again")
-        # Writing the mark fails a retention that has not seen this copy, which then reads the index again. Otherwise it
-        # could delete the ledgers after the copy, and leave a gap.
+        # Writing the unchanged mark gives it a new version. That fails a concurrent retention which has read the index
+        # without this copy, and makes it read again. Otherwise it could truncate later segments that have no copy, and
+        # leave a gap between this copy and the rest of the stream.
         store_mark(tx, mark)
         tx.put(path, encode_offloaded(copy))
 
@@ -87,7 +90,10 @@ async def add_copy(tree: RecordTree, paths: LogPaths, incarnation: int, copy: Of
 
 
 async def restore_copy(tree: RecordTree, paths: LogPaths, incarnation: int, copy: Offloaded) -> None:
-    """Like `add_copy`, for a restore, which also lists the files of truncated segments."""
+    """Add a segment's file to the index during a restore, even if the segment is truncated. Idempotent.
+
+    Raises `StreamNotFoundError`, and `StreamConflictError` if the segment has another file.
+    """
     path = copy_path(paths, incarnation, copy.segment.number)
 
     async def add(tx: TreeTransaction) -> None:

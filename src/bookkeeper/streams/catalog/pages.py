@@ -43,7 +43,7 @@ def page_numbers(name: str) -> range:
     """Parse the range of segment numbers from a page's name. Raises `StreamMetadataError`."""
     match = _NAME.search(name)
     numbers = range(0) if match is None else range(int(match[1]), int(match[2]) + 1)
-    if not numbers:
+    if not numbers:  # the name is malformed, or its last number is below its first
         raise StreamMetadataError(f"{name} is not a valid name for a segment page")
     return numbers
 

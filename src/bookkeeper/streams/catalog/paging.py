@@ -56,7 +56,10 @@ def create_pages(paths: LogPaths, segments: Sequence[SegmentMetadata]) -> Iterat
 
 
 async def page_oldest(tree: RecordTree, paths: LogPaths, names: Sequence[str], added: int) -> None:
-    """Move a stream's oldest segments into pages, given the names of its records and how many are being added.
+    """Move a stream's oldest segments into pages. Segments that do not fill a page keep their own records.
+
+    - `names`: the names of the stream's segment records, in ascending order.
+    - `added`: how many segments the caller is adding. The work limit grows by that, so that paging keeps up.
 
     Stops if other clients keep changing these segments. The next call continues the work.
     """
@@ -68,7 +71,7 @@ async def page_oldest(tree: RecordTree, paths: LogPaths, names: Sequence[str], a
             was_moved = await transact(tree, partial(_move_into_page, tree, paths, first))
         except (RecordRefused, StreamConflictError):
             return
-        if not was_moved:
+        if not was_moved:  # `names` is outdated
             return
 
 
@@ -78,22 +81,26 @@ def _pageable_numbers(names: Sequence[str]) -> list[int]:
     for name in names:
         suffix = name.removeprefix(COMPLETED)
         if is_merged(name):
-            numbers.clear()  # a page cannot span a merged segment
-        elif suffix.isdecimal():
+            numbers.clear()  # a page's segments are consecutive, so only those after the last merged one qualify
+        elif suffix.isdecimal():  # `logrecs_<number>`, and so neither a page nor a segment in progress
             numbers.append(int(suffix))
     return numbers[:-UNPAGED]
 
 
 async def _move_into_page(tree: RecordTree, paths: LogPaths, first: int, tx: TreeTransaction) -> bool:
-    """Move `PAGE_SEGMENTS` segments from number `first` on. Return False if some no longer have their own record."""
-    mark = await load_mark(tree, paths)
+    """Move `PAGE_SEGMENTS` segments from number `first` on into a page, and return whether that was done.
+
+    Nothing is moved if some of them no longer have their own record.
+    """
+    mark = await load_mark(tree, paths)  # before the segments, so that a later truncation fails the commit
     numbers = range(first, first + PAGE_SEGMENTS)
     nodes = await tree.get_many([paths.segment(completed_name(number)) for number in numbers])
     segments = [decode_segment(node.data) for node in nodes if node is not None]
     found_numbers = [segment.number for segment in segments if segment.completed]
     if found_numbers != list(numbers):
         return False
-    await _commit_page(tx, paths, mark, marked(segments, mark.before))
+    with_truncation = marked(segments, mark.before)  # a truncation may not have reached these records yet
+    await _commit_page(tx, paths, mark, with_truncation)
     return True
 
 
@@ -101,7 +108,8 @@ async def _commit_page(tx: TreeTransaction, paths: LogPaths, mark: Mark, segment
     """Replace the segments' records with one page, or with smaller pages if the store's transactions are too small."""
     deletions = [Delete(paths.segment(completed_name(segment.number))) for segment in segments]
     operations: list[Operation] = [Check(mark.path, mark.version), *deletions, create_page(paths, segments)]
-    if len(segments) == 1 or tx.limits.fits(operations):
+    is_indivisible = len(segments) == 1
+    if is_indivisible or tx.limits.fits(operations):
         tx.include(*operations)
         await tx.flush()
         return

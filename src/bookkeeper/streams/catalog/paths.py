@@ -151,11 +151,11 @@ class LogPaths:
             directory = f"{directory}/{component}"
             records[directory] = b""
         records[self.root] = b""
-        records[self.max_txid] = b"0"
+        records[self.max_txid] = b"0"  # the highest transaction id
         records[self.version] = LAYOUT_VERSION
         records[self.lock] = b""
         records[self.read_lock] = b""
-        records[self.segments] = b"0"
+        records[self.segments] = b"0"  # the highest segment number
         records[self.allocation] = b""
         return records
 
@@ -177,7 +177,8 @@ def completed_name(number: int) -> str:
 def names_of_interest_to_a_writer(names: Iterable[str]) -> list[str]:
     """Select the segment records that a new writer must read, in their given order.
 
-    These are the segments in progress, the newest completed one, and those whose names do not show their number.
+    These are the segments in progress, which it must recover, and the newest completed one, after which it continues.
+    Any record whose name does not show a single segment number may hold the newest, so those are selected too.
     """
     listed = list(names)
     wanted = set()
@@ -185,7 +186,7 @@ def names_of_interest_to_a_writer(names: Iterable[str]) -> list[str]:
     for name in listed:
         numbered = _NUMBERED.fullmatch(name)
         if numbered is not None:
-            number = int(numbered[1] or numbered[2])
+            number = int(numbered[1] or numbered[2])  # from today's form of the name, or from the old one
             completed_by_number.setdefault(number, name)
         elif name.startswith(("inprogress", "logrecs")):
             wanted.add(name)

@@ -110,6 +110,8 @@ class Receipts:
     async def around(self, label: Label, pin: Sequence[str] = ()) -> AsyncIterator[None]:
         """Store a receipt for the transaction that the block commits. Raises `ServiceUnavailable` if bookies fail.
 
+        The label is stored before the block runs, and is confirmed only if the block succeeds.
+
         - `pin`: a record's path and a text. The receipt does not expire while the record contains that text.
         """
         try:
@@ -120,7 +122,7 @@ class Receipts:
                 await receipt.confirm()
             finally:
                 await receipt.close()
-        except (ClientClosedError, AccessError):
+        except (ClientClosedError, AccessError):  # repeating the call would not help
             raise
         except BKError as error:
             raise ServiceUnavailable(f"cannot store the receipt of a commit: {error}; repeat the call") from error
@@ -140,7 +142,8 @@ class Receipts:
         - `reserved`: an unused ledger id, which saves the request for one.
         """
         period = await self._current_period()
-        data = "\n".join([self._ledgers.mark, *pin]).encode()
+        creator_id = self._ledgers.mark
+        data = "\n".join([creator_id, *pin]).encode()
         receipt = None
         if reserved is not None:
             receipt = await self._open_with_id(period, reserved, data, published)
@@ -153,9 +156,11 @@ class Receipts:
     ) -> Receipt | None:
         """Create a receipt's record with this data, and then its ledger. Return None if the ledger's id is taken."""
         try:
+            # The record comes first, so that a crash cannot leak the ledger. The quorums are chosen concurrently.
             registering = self._register(period, ledger_id, data)
             write_quorum, ack_quorum = await overlapped(registering, self._quorums(published))
-            ledger = await self._ledgers.for_receipts(RECEIPT_KEY, write_quorum, ack_quorum).create_marked(ledger_id)
+            receipt_ledgers = self._ledgers.for_receipts(RECEIPT_KEY, write_quorum, ack_quorum)
+            ledger = await receipt_ledgers.create_marked(ledger_id)
         except (RecordExists, LedgerExistError):
             return None
         return Receipt(self._ledgers, ledger, f"{period}/{ledger_id}")
@@ -163,7 +168,9 @@ class Receipts:
     async def _register(self, period: int, ledger_id: int, data: bytes) -> None:
         """Create a receipt's record. The first of a period also expires old receipts, in case no maintenance runs."""
         is_first_of_period = await create_new(self._tree, self._record_path(period, ledger_id), data)
-        if is_first_of_period:
+        if is_first_of_period:  # the period's directory was missing
+            # The caller's change waits for this, so the work is bounded. Two periods for each new one can still
+            # shrink a backlog.
             with suppress(TimeoutError):
                 async with asyncio.timeout(EXPIRY_SECONDS):
                     await self.expire(max_periods=2)
@@ -178,7 +185,8 @@ class Receipts:
     async def _quorums(self, published: Sequence[LedgerLabel]) -> tuple[int, int]:
         """Return a new receipt's write quorum and ack quorum.
 
-        They are those of the safest published ledger. Without one they are the policy's, up to the cluster's size.
+        A receipt must be as durable as the ledgers that it describes, so it gets the quorums of the safest of those.
+        If `published` is empty, it gets the configured quorums, lowered to the cluster's size if that is smaller.
         """
         if published:
             safest = max(published, key=lambda ledger: (ledger.ack_quorum, ledger.write_quorum))
@@ -200,17 +208,21 @@ class Receipts:
     # --- deleting ---
 
     async def discard(self, name: str) -> None:
-        """Delete a receipt without a pin before it expires."""
+        """Delete a receipt before it expires, unless it is pinned. `name` is its `Receipt.name`."""
         period, _, ledger_id = name.partition("/")
         await self._delete_unless_pinned(int(period), int(ledger_id), current_period=int(period))
 
     async def expire(self, max_periods: int | None = None) -> None:
-        """Delete the receipts that a restore no longer needs, and the released ledgers. Only logs a failure."""
+        """Delete the receipts that a restore no longer needs, and the ledgers of deleted streams. Only logs a failure.
+
+        `max_periods` limits the work to that many of the oldest periods. None means all that have expired.
+        """
         try:
             periods = await self._numbers(self._directory)
             if not periods:
                 return
-            now_ms = (await self._ledgers.clock.bounds()).earliest
+            clock_bounds = await self._ledgers.clock.bounds()
+            now_ms = clock_bounds.earliest  # so that a fast clock expires nothing early
             expired_periods = await self._expired_among(periods, now_ms)
             for period in expired_periods[:max_periods]:
                 await self._expire_period(period, current_period=now_ms // PERIOD_MS)
@@ -221,29 +233,37 @@ class Receipts:
         """Delete the ledgers that interrupted deletions of streams have left. Only logs a failure."""
         with suppress(BookKeeperError):
             if await child_names(self._tree, self._period_path(RELEASED_PERIOD)):
-                await self.expire(max_periods=1)
+                await self.expire(max_periods=1)  # the oldest period is that of the released ledgers
 
     async def _expired_among(self, periods: Sequence[int], now_ms: int) -> list[int]:
-        """Select the periods that are older than a day, and than the newest rotating backup if there is one."""
+        """Select the periods whose receipts no restore needs any more.
+
+        A period is kept for a day. It is kept for up to a week if a restore of the newest rotating backup would have to
+        repeat its changes.
+        """
         driver = self._client.context.driver
         current_period = now_ms // PERIOD_MS
         older_than_a_day = [period for period in periods if period < current_period - KEPT_PERIODS]
-        if not older_than_a_day or await driver.gc_suspended():
+        if not older_than_a_day:
+            return []
+        if await driver.gc_suspended():  # as after a restore, which may still need any of these ledgers
             return []
         backups = await read_backup_summary(driver.unwrapped, now_ms)
-        if backups.age_seconds is None:
+        if backups.age_seconds is None:  # there is no rotating backup
             return older_than_a_day
         periods_since_backup = int(backups.age_seconds * 1000) // PERIOD_MS
         kept_periods = min(periods_since_backup + BACKUP_MARGIN_PERIODS, MAX_KEPT_PERIODS)
         return [period for period in older_than_a_day if period < current_period - kept_periods]
 
     async def _expire_period(self, period: int, current_period: int) -> None:
+        """Delete a period's receipts and its directory. Pinned receipts move to `current_period`."""
         ledger_ids = await self._numbers(self._period_path(period))
         delete = partial(self._delete_unless_pinned, period, current_period=current_period)
         await gather_bounded(delete, ledger_ids, DELETED_AT_ONCE)
         await delete_if_empty(self._tree, self._period_path(period))
 
     async def _numbers(self, directory: str) -> list[int]:
+        """List the children whose names are numbers, in ascending order. They are periods or ledger ids."""
         names = await child_names(self._tree, directory)
         return sorted(int(name) for name in names if name.isdecimal())
 
@@ -255,13 +275,18 @@ class Receipts:
             return
         creator_id, *pin = node.data.split(b"\n")
         if await self._is_pinned(pin):
-            await transact(self._tree, partial(_move_record, path, self._record_path(current_period, ledger_id)))
+            new_path = self._record_path(current_period, ledger_id)
+            await transact(self._tree, partial(_move_record, path, new_path))
         else:
+            # A ledger with another creator's id is kept: it only has the same ledger id.
             await self._ledgers.delete(ledger_id, marked_with(creator_id))
             await delete_if_present(self._tree, path)
 
     async def _is_pinned(self, pin: Sequence[bytes]) -> bool:
-        """Return whether the record that a pin names still contains the pin's text."""
+        """Return whether a receipt must stay, because the record that its pin names still contains the pin's text.
+
+        `pin` is that record's path and the text, or is empty if the receipt has no pin.
+        """
         if not pin:
             return False
         path = pin[0].decode()

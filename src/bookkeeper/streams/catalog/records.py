@@ -33,9 +33,9 @@ async def create_if_missing(tree: RecordTree, path: str, data: bytes = b"") -> N
 
 
 async def create_new(tree: RecordTree, path: str, data: bytes) -> bool:
-    """Create a record in one request, or in more if its directory is missing. Return whether that was the case.
+    """Create a record, and its directory if necessary. Return whether the directory was missing.
 
-    Raises `RecordExists`.
+    This usually takes one request. Raises `RecordExists` if the record exists already.
     """
     try:
         await tree.create(path, data)
@@ -70,7 +70,7 @@ async def delete_each(tree: RecordTree, deletions: Sequence[Delete]) -> None:
         with suppress(RecordRefused):
             await tree.commit(deletions)
             return
-    if len(deletions) > 1:
+    if len(deletions) > 1:  # a single deletion that has failed is skipped
         half = len(deletions) // 2
         await delete_each(tree, deletions[:half])
         await delete_each(tree, deletions[half:])

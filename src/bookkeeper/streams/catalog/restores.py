@@ -36,6 +36,7 @@ async def create_records(tree: RecordTree, records: Mapping[str, bytes]) -> None
     def depth(path: str) -> int:
         return path.count("/")
 
+    # Records of equal depth are not each other's ancestors, so each level can be created concurrently.
     for _, level in groupby(sorted(records, key=depth), key=depth):
         await gather_bounded(create, list(level), AT_ONCE)
 
@@ -60,8 +61,10 @@ async def evict_clients(tree: RecordTree, paths: LogPaths, guard: Check) -> None
 
     async def evict(tx: TreeTransaction) -> None:
         require_guard(tx, guard)
-        for path, node in (await read_subtree(tx, paths)).items():
-            if node.session:
+        records = await read_subtree(tx, paths)
+        for path, node in records.items():
+            is_lock_member = bool(node.session)  # a stream has no other ephemeral records
+            if is_lock_member:
                 tx.delete(path)
 
     await transact(tree, evict)
@@ -113,7 +116,8 @@ async def repeat_overwrite(tree: RecordTree, paths: LogPaths, first: int, guard:
 
     async def store(tx: TreeTransaction) -> None:
         mark = await load_mark(tree, paths)
-        if mark.superseded < first:
+        is_recorded = mark.superseded >= first  # by this overwrite or a later one
+        if not is_recorded:
             require_guard(tx, guard)
             store_mark(tx, mark.overwritten(first))
 
@@ -130,7 +134,10 @@ async def restore_marker(tree: RecordTree, sink_path: str, marker: Marker) -> No
 
 
 async def restore_run(tree: RecordTree, run: Run, parts: Sequence[bytes]) -> None:
-    """Store the run of an unfinished publish in several steps, with the segments of each step."""
+    """Recreate the staging run of a publish that takes several transactions, so that any client can finish it.
+
+    Each of `parts` holds the encoded segments that one of those transactions appends.
+    """
 
     async def store(tx: TreeTransaction) -> None:
         tx.put(run.path, encode_run(run))

@@ -31,12 +31,14 @@ async def flag_truncated(tx: TreeTransaction, paths: LogPaths, mark: Mark, recor
     """Flag the segments before the mark's position as truncated.
 
     If that takes several commits, the oldest segments go first, so that a crash leaves no gap in the stream.
+    The last batch of changes is left in `tx`, for the caller's commit. Each commit fails if the mark has changed.
     """
     mark_check = Check(mark.path, mark.version)
     batch: list[Operation] = []
     for new_record in _flagged_records(paths, records, mark.before):
         replacement: list[Operation] = [Delete(new_record.path), new_record]
-        is_full = len(batch) >= 2 * MARKED_AT_ONCE or not tx.limits.fits([mark_check, *batch, *replacement])
+        records_in_batch = len(batch) // 2  # each takes a deletion and a creation
+        is_full = records_in_batch >= MARKED_AT_ONCE or not tx.limits.fits([mark_check, *batch, *replacement])
         if batch and is_full:
             tx.include(mark_check, *batch)
             await tx.flush()
@@ -53,7 +55,8 @@ def overwrite(tx: TreeTransaction, paths: LogPaths, mark: Mark, records: Segment
     """
     before = DLSN(first_new, 0, 0)
     for segments in records.values():
-        if any(segment.truncation is not Truncation.TRUNCATED for segment in marked(segments, before)):
+        flagged = marked(segments, before)  # returns a segment unchanged if its format is too old to have the flag
+        if any(segment.truncation is not Truncation.TRUNCATED for segment in flagged):
             raise Unsupported(f"stream {paths.name} has segments of old writers, which cannot be truncated")
     store_mark(tx, mark.overwritten(first_new))
     for new_record in _flagged_records(paths, records, before):
@@ -64,9 +67,10 @@ def _flagged_records(paths: LogPaths, records: SegmentsByRecord, before: DLSN) -
     """Yield the new version of each record that a truncation before this position changes, oldest first."""
     for name, segments in records.items():
         first = segments[0]
-        if not first.completed or first.number > before.segment:
+        is_beyond_truncation = not first.completed or first.number > before.segment
+        if is_beyond_truncation:  # and so are all later records
             return
-        flagged = marked(segments, before)
+        flagged = marked(segments, before)  # copies in which what precedes `before` is flagged as truncated
         if flagged == segments:
             continue
         if is_page(name):
@@ -78,7 +82,8 @@ def _flagged_records(paths: LogPaths, records: SegmentsByRecord, before: DLSN) -
 def delete_record(tx: TreeTransaction, paths: LogPaths, mark: Mark, name: str) -> None:
     """Delete a record of truncated segments whose ledgers are gone.
 
-    The commit fails if the stream or the record is gone. The record may have been moved into a page.
+    The commit fails if the stream is gone, because its mark is then gone too. It also fails if the record is gone,
+    because its segments may have moved into a page, from which they must still be deleted.
     """
     tx.include(Check(mark.path), Delete(paths.segment(name)))
 

@@ -39,8 +39,9 @@ class LogHead:
         return self._max_txid.value
 
     async def start(self, number: int, data: bytes, *, handover: Sequence[Operation]) -> Written:
-        """Create the record of a segment in progress.
+        """Create the record of a segment in progress, and return the new versions of the records that were written.
 
+        `data` is the segment's encoded metadata.
         The operations in `handover` commit in the same transaction. They remove the ledger's id from the stream's
         `allocation` record, so that the next writer does not delete the ledger as unused. Raises `NotOwnerError`, and
         `StreamStateError` if the segment number is out of sequence.
@@ -54,7 +55,10 @@ class LogHead:
         return await self._commit(changes, max_segment=number)
 
     async def complete(self, number: int, data: bytes, *, last_txid: int) -> None:
-        """Mark a segment as completed once its ledger is closed. Raises `NotOwnerError`."""
+        """Mark a segment as completed once its ledger is closed. Raises `NotOwnerError`.
+
+        `data` is the completed segment's encoded metadata, and `last_txid` the transaction id of its last record.
+        """
         max_segment = max(number, self.max_segment)
         max_txid = max(last_txid, self.max_txid)
         changes = [
@@ -65,7 +69,10 @@ class LogHead:
         await self._commit(changes, max_segment=max_segment, max_txid=max_txid)
 
     async def roll(self, completed: bytes, started: bytes, *, last_txid: int, handover: Sequence[Operation]) -> Written:
-        """Do the work of `complete` for the newest segment and of `start` for the next, in one transaction."""
+        """Do the work of `complete` for the newest segment and of `start` for the next, in one transaction.
+
+        `completed` and `started` are the encoded metadata of these two segments. Returns and raises like `start`.
+        """
         next_number = self.max_segment + 1
         max_txid = max(last_txid, self.max_txid)
         changes = [
@@ -111,6 +118,7 @@ class LogHead:
             raise StreamStateError(f"stream {self._paths.name}: segment {number} does not follow {self.max_segment}")
 
     def _completion(self, number: int, data: bytes) -> list[Operation]:
+        """Return the operations that replace the record of a segment in progress by that of a completed one."""
         return [
             Create(self._paths.segment(completed_name(number)), data),
             Delete(self._paths.segment(inprogress_name(number)), ANY),
@@ -123,7 +131,11 @@ class LogHead:
         return Write(self._paths.max_txid, encode_number(txid), self._max_txid.version)
 
     async def _commit(self, changes: Sequence[Operation], *, max_segment: int, max_txid: int | None = None) -> Written:
-        """Commit changes once, and remember the counters that they write together with their new versions."""
+        """Commit changes without a retry, and return the new versions of the records that they write.
+
+        `max_segment` and `max_txid` are the values that the changes store, which the next change starts from.
+        `max_txid` is None if they leave that record alone. Raises `NotOwnerError` after a conflict.
+        """
         try:
             written = await self._tree.commit(changes)
         except (RecordChanged, RecordExists, NoSuchRecord) as error:

@@ -70,7 +70,11 @@ class NamespaceSettings:
         return Versioned(decode_settings(node, path), node.version)
 
     async def stamped(self, *streams: str | None) -> Stamped:
-        """Read several settings together, each with its write id. Missing ones are empty, with the id 0."""
+        """Read the settings of several streams together. None stands for the namespace's defaults.
+
+        Return a pair for each: the settings, and the id of the store's transaction that last wrote them. Missing
+        settings are empty, with the id 0.
+        """
         paths = [settings_path(self._namespace, stream) for stream in streams]
         nodes = await self._tree.get_fresh(paths)
         found = []

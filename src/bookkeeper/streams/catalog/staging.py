@@ -83,9 +83,11 @@ def encode_run(run: Run) -> bytes:
 
 
 def _decode_run(path: str, node: Node | None) -> Run:
+    """Parse a run's record. Raises `StagingLostError` if it is missing, and `StreamMetadataError` if it is damaged."""
     if node is None:
         raise StagingLostError(f"run {path} no longer exists: it was published or abandoned")
     with _FORMAT.decoding(node.data, path, path=path, version=node.version) as run:
+        # `epoch` parses the record's name. Within this block, a `ValueError` becomes a `StreamMetadataError`.
         if run.epoch < 0:
             raise ValueError("it has no epoch")
         return run
@@ -112,7 +114,8 @@ async def begin_run(tree: RecordTree, path: str, query: str | None, now_ms: int,
 
     async def create(tx: TreeTransaction) -> None:
         if await tx.get(path) is None:
-            tx.put(path, encode_run(Run(path, RunState.OPEN, now_ms, query, version=0)))
+            run = Run(path, RunState.OPEN, now_ms, query, version=0)  # the version is not stored
+            tx.put(path, encode_run(run))
         elif not exist_ok:
             raise StreamConflictError(f"run {path} already exists")
 
@@ -131,7 +134,10 @@ async def beat(tree: RecordTree, path: str, now_ms: int, after_ms: float = 0.0) 
 
 
 async def reset_heartbeat(tree: RecordTree, run: Run, now_ms: int) -> None:
-    """Move a heartbeat from the future back to now, unless the run has changed since it was read."""
+    """Set a run's heartbeat to now, unless the run has changed since it was read.
+
+    This is for a heartbeat that a wrong clock has put in the future, and that would keep the run from expiring.
+    """
 
     async def store(tx: TreeTransaction) -> None:
         node = await tx.get(run.path)
@@ -144,7 +150,8 @@ async def reset_heartbeat(tree: RecordTree, run: Run, now_ms: int) -> None:
 async def abandon_run(tree: RecordTree, path: str, expected: Version | None = None) -> bool:
     """End an open run so that its ledgers can be deleted, and return whether this call has done that.
 
-    With `expected`, a run that has another version stays open, because it has shown a sign of life.
+    `expected` is the version at which the caller found the run abandoned. If that has changed, as after a heartbeat,
+    the run stays as it is. None ends the run whatever its version is.
     """
 
     async def abandon(tx: TreeTransaction) -> bool:
@@ -172,12 +179,16 @@ async def delete_run(tree: RecordTree, path: str) -> None:
 
 
 async def add_token(tree: RecordTree, run_path: str, ledger_id: int, creator_id: bytes = b"") -> None:
-    """Record the id of a ledger that is about to be created for a run. Raises `StagingLostError` if that has ended."""
+    """Record the id of a ledger that is about to be created for a run. Raises `StagingLostError` if the run has ended.
+
+    Clean-up deletes the ledger only if its metadata has `creator_id`. An empty one matches any ledger.
+    """
     path = token_path(run_path, ledger_id)
 
     async def create(tx: TreeTransaction) -> None:
         await tx.prefetch([run_path, path])
-        _require_open(_decode_run(run_path, await tx.get(run_path)))
+        run = _decode_run(run_path, await tx.get(run_path))  # the commit fails if the run ends meanwhile
+        _require_open(run)
         tx.put(path, creator_id)
 
     await transact(tree, create)
@@ -198,6 +209,7 @@ async def add_part(tree: RecordTree, run_path: str, number: int, data: bytes) ->
     """Store the segments of one step of a publish. Raises `StagingLostError` if the run is gone."""
 
     async def create(tx: TreeTransaction) -> None:
+        # Raise if the run is gone. Creating the part would otherwise bring it back, as an empty and unreadable record.
         _decode_run(run_path, await tx.get(run_path))
         tx.make(part_path(run_path, number), data)
 

@@ -67,10 +67,14 @@ class Logs:
         return LogPaths(self._namespace, stream_name(name))
 
     async def create(self, name: str, *, exist_ok: bool = False) -> LogRecords:
-        """Create a stream's metadata and return it. Raises `StreamExistsError`, `NamespaceNotBoundError`."""
+        """Create a stream's metadata and return it.
+
+        Raises `NamespaceNotBoundError`, and `StreamExistsError` if the stream exists, unless `exist_ok` is set.
+        """
         paths = self.paths(name)
 
         async def create_missing(tx: TreeTransaction) -> bool:
+            """Create the stream's missing records, and return whether there were any."""
             await tx.prefetch([self._namespace, *paths.records()])
             if await tx.peek(self._namespace) is None:
                 raise NamespaceNotBoundError(f"there is no namespace at {self._namespace}")
@@ -104,7 +108,7 @@ class Logs:
         segment_directories = [LogPaths(self._namespace, name).segments for name in names]
         nodes = await self._tree.get_many(segment_directories)
         for name, node in zip(names, nodes, strict=True):
-            is_stream = node is not None
+            is_stream = node is not None  # a name without a segment list is only a directory
             if is_stream:
                 yield name
             if recursive:
@@ -114,8 +118,8 @@ class Logs:
     async def parents(self, prefix: str, streams: Sequence[str]) -> list[str]:
         """Return the names directly below `prefix` that act as directories, such as `orders` for `orders/eu`.
 
-        `streams` lists the streams directly below `prefix`. Checks up to `PARENTS_CHECKED` of those, and as many
-        other names.
+        `streams` lists the streams directly below `prefix`, each of which may be a directory too. Checking a name takes
+        a listing, so only `PARENTS_CHECKED` streams and as many other names are checked. The result may be incomplete.
         """
         names = await self._names_below(prefix)
         other_names = sorted(set(names).difference(streams))
@@ -123,7 +127,8 @@ class Logs:
         listings = await concurrently(child_names(self._tree, f"{self._namespace}/{name}") for name in candidates)
         parents = []
         for name, children in zip(candidates, listings, strict=True):
-            if any(not is_reserved(child) for child in children):
+            has_nested_names = any(not is_reserved(child) for child in children)  # a stream's own root is reserved
+            if has_nested_names:
                 parents.append(name)
         return sorted(parents)
 
@@ -161,7 +166,7 @@ async def load_stream(tree: RecordTree, paths: LogPaths) -> LogRecords:
     found = {path: node for path, node in zip(wanted, nodes, strict=True) if node is not None}
     if any(path not in found for path in required):
         raise paths.not_found()
-    check_layout(found[paths.version].data, paths)
+    check_layout(found[paths.version].data, paths)  # raises during a rename, and for an unknown layout
 
     segments = found[paths.segments]
     max_txid = found[paths.max_txid]
@@ -183,16 +188,18 @@ async def load_stream(tree: RecordTree, paths: LogPaths) -> LogRecords:
 async def read_subtree(tx: TreeTransaction, paths: LogPaths) -> dict[str, Node]:
     """Read a stream's root and all records below it except those of its segments, by path and parents first.
 
-    This includes the members of its locks, and records that the layout does not declare. The commit checks none.
+    This includes the members of its locks, and records that the layout does not declare. The result is empty if there
+    is no root. The commit does not depend on these records, unless the caller reads them again with `tx.get`.
     """
+    # A record's depth is the number of levels below it. Knowing that it is 0 saves a listing. None means unknown.
     declared_depths = {directory.below(paths.root): directory.depth for directory in layout.STREAM_DIRECTORIES}
-    declared_depths[paths.segments] = 0
+    declared_depths[paths.segments] = 0  # keeps the walk out of the segments
 
     found = {}
-    level: dict[str, int | None] = {paths.root: None}  # each path with the number of levels below it, if known
+    level: dict[str, int | None] = {paths.root: None}  # the paths of one level of the tree, each with its depth
     while level:
         directories = [path for path, depth in level.items() if depth != 0]
-        await tx.prefetch(level, directories)
+        await tx.prefetch(level, directories)  # the rest of this round reads from the cache
         for path in level:
             node = await tx.peek(path)
             if node is not None:
@@ -211,7 +218,9 @@ async def read_subtree(tx: TreeTransaction, paths: LogPaths) -> dict[str, Node]:
 async def note_dropped_segment(tree: RecordTree, paths: LogPaths, *, notify_coordinator: bool) -> None:
     """Record that a stream gives up a segment that may have held records, whose number it will use again.
 
-    With `notify_coordinator`, also tell Kafka's transaction coordinator that this log has lost records.
+    This creates the record `reused`, which makes positions in later segments differ from those in the dropped one.
+    With `notify_coordinator`, its data also tells Kafka's transaction coordinator that this log has lost records.
+    Raises `StreamNotFoundError`.
     """
 
     async def note(tx: TreeTransaction) -> None:
@@ -220,7 +229,7 @@ async def note_dropped_segment(tree: RecordTree, paths: LogPaths, *, notify_coor
         if notify_coordinator:
             tx.put(paths.reused, DROPPED)
         else:
-            tx.make(paths.reused)
+            tx.make(paths.reused)  # keeps an earlier notification
 
     await transact(tree, note)
 

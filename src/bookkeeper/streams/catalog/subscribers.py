@@ -78,12 +78,16 @@ class StoredSubscribers:
         return [SubscriberChange(name, position).row(self._paths.name) for name, position in positions.items()]
 
     async def min_txid(self, subscriber: str, position: DLSN) -> int:
-        """Return the lowest transaction id to deliver to a subscriber that resumes at `position`, or `NO_MINIMUM`."""
+        """Return the lowest transaction id to deliver to a subscriber that resumes at `position`, or `NO_MINIMUM`.
+
+        The data of the subscriber's lock directory holds that id, after the one position for which it is valid.
+        """
         node = await self._tree.get(self._paths.subscriber_lock(subscriber), fresh=True)
         if node is None:
             return NO_MINIMUM
         stored_position, _, txid = node.data.partition(b" ")
-        if stored_position == stored_text(position).encode() and txid.isdigit():
+        is_for_this_position = stored_position == stored_text(position).encode()
+        if is_for_this_position and txid.isdigit():
             return int(txid)
         return NO_MINIMUM
 
@@ -92,11 +96,16 @@ class StoredSubscribers:
         await create_if_missing(self._tree, self._paths.subscriber(subscriber))
 
     async def announce(self, subscriber: str) -> None:
-        """Store a receipt for a subscriber that taking its lock has created, unless it has a position by now."""
+        """Store a receipt for a subscriber that exists without a position, so that a restore does not lose it.
+
+        Taking a subscriber's lock creates it like that, with no receipt. Storing its first position leaves one.
+        """
         node = await self._tree.get(self._paths.subscriber(subscriber), fresh=True)
-        if node is not None and not node.data:
-            async with self._with_receipt(SubscriberChange(subscriber, None, write_id=node.write_id)):
-                pass
+        if node is None or node.data:  # it is gone, or has a position
+            return
+        change = SubscriberChange(subscriber, position=None, write_id=node.write_id)
+        async with self._with_receipt(change):
+            pass  # the change itself has been made already
 
     async def store(
         self,
@@ -118,26 +127,31 @@ class StoredSubscribers:
         path = self._paths.subscriber(subscriber)
         lock_path = self._paths.subscriber_lock(subscriber)
         data = stored_text(position).encode()
-        lock_data = b"%b %d" % (data, min_txid) if min_txid > 0 else b""
+        lock_data = b"%b %d" % (data, min_txid) if min_txid > 0 else b""  # "POSITION TXID", which `min_txid` reads
 
         async def store_position(tx: TreeTransaction) -> None:
             lock_checks = [] if lock is None else await lock.guard()
             await tx.prefetch([path, lock_path])
             node = await tx.get(path)
             stored = _decode_position(node)
-            if forward_only and stored is not None and stored >= position:
+            is_forward = stored is None or stored < position
+            if forward_only and not is_forward:
                 return
             if expected is not None and stored != expected:
                 raise StreamConflictError(
                     f"subscriber {subscriber} of stream {self._paths.name} is not at the expected position"
                 )
 
+            # A first or lower position makes retention keep more, which a restore must not undo. So it gets a receipt,
+            # whose context stays open until the commit.
             retains_more_records = stored is None or position < stored
             if retains_more_records:
                 write_id = 0 if node is None else node.write_id
                 await tx.hold(self._with_receipt(SubscriberChange(subscriber, position, write_id=write_id)))
             tx.include(*lock_checks)
             tx.put(path, data)
+
+            # Store `min_txid`, or erase an earlier one. The directory is missing if no reader has taken the lock.
             lock_directory = await tx.peek(lock_path)
             if lock_directory is not None and lock_directory.data != lock_data:
                 tx.put(lock_path, lock_data)
@@ -148,7 +162,9 @@ class StoredSubscribers:
         """Move the subscribers that are in a segment back to its start, before a new segment reuses its number."""
         start = DLSN(number, 0, 0)
         for subscriber, position in (await self.positions()).items():
-            if position is not None and start < position <= start.next_segment():
+            # A position is that of the next record, so a subscriber that has read the whole segment is at the next one.
+            has_read_in_segment = position is not None and start < position <= start.next_segment()
+            if has_read_in_segment:
                 await self.store(subscriber, start)
 
     async def delete(self, subscriber: str) -> None:
@@ -164,7 +180,7 @@ class StoredSubscribers:
             if await tx.children(lock_path):
                 raise NotOwnerError(f"subscriber {subscriber} of {self._paths.name} has an open reader")
             change = SubscriberChange(subscriber, None, exists=False, write_id=node.write_id)
-            await tx.hold(self._with_receipt(change))
+            await tx.hold(self._with_receipt(change))  # so that a restore repeats the deletion
             tx.delete(lock_path)
             tx.delete(path)
 
@@ -172,9 +188,11 @@ class StoredSubscribers:
 
 
 def _decode_position(node: Node | None) -> DLSN | None:
+    """Return the position in a subscriber's record, or None if the record is missing or empty."""
     if node is None or not node.data:
         return None
     try:
+        # A restore rolls stored positions back with the segments, so they need no tag that would reveal them as stale.
         return DLSN.parse(node.data.decode("latin-1")).tagged(None)
     except SegmentFormatError:
         return DLSN(0, 0, 0)  # unreadable: deliver everything again rather than skip a record
