@@ -27,6 +27,7 @@ class StoredQuotas:
         """Reload and return the quotas. Reads take turns, so that an older result never replaces a newer one."""
         async with self._refreshing:
             limits = await self.store.read()
-            if limits is not self.current.limits:
+            has_changed = limits is not self.current.limits  # `read` returns the same object until they change
+            if has_changed:
                 self.current = Quotas(limits)
             return self.current

@@ -33,6 +33,7 @@ class FetchApi:
         self._redirects = Redirects(shared.runtime, shared.cluster)
 
     async def fetch(self, request: Request[wire.FetchRequest]) -> Message:
+        """Wait for records, and return the response. An error of the fetch session fails the whole request."""
         max_wait_ms = max(request.body["max_wait_ms"], 0)
         try:
             async with self._sessions.use(request) as session:
@@ -47,12 +48,18 @@ class FetchApi:
     async def _response(
         self, request: Request[wire.FetchRequest], session: Session, fetches: dict[Slot, PartitionFetch]
     ) -> Message:
-        """Build the response. An incremental one omits the partitions about which there is nothing new."""
+        """Build the response. An incremental one omits the partitions about which there is nothing new.
+
+        A `Slot` is one partition of the session. Its `result` is what the client was last told, without records.
+        `fetches` has only the slots that this request has examined, so a full response repeats the results of the
+        others.
+        """
         response: Message = {"session_id": session.id}
         changed_results: dict[Slot, Message] = {}
         topic_field = "topic_id" if session.by_id else "topic"
 
         def update_result(slot: Slot) -> None:
+            """Store the slot's new result. Add it to `changed_results` if it has an error, records or new offsets."""
             fetch = fetches[slot]
             previous_result = slot.result
             slot.result = self._result(request, response, fetch)
@@ -71,9 +78,12 @@ class FetchApi:
         return response
 
     def _result(self, request: Request[wire.FetchRequest], response: Message, fetch: PartitionFetch) -> Message:
-        """Return a partition's part of the response, without its records. An error is sent only if there are none."""
+        """Return a partition's part of the response, without its records, and count those in the client's traffic.
+
+        If the partition failed after it had collected records, the client gets those and no error.
+        """
         partition = fetch.partition
-        if partition is None:
+        if partition is None:  # it is unknown, led elsewhere or forbidden, or the client's leader epoch is refused
             assert fetch.error is not None
             return self._failure(request, response, fetch, fetch.error)
         denial = request.access.denial(Operation.READ, TOPIC, partition.topic.name)

@@ -121,12 +121,13 @@ class FetchCollector:
         self._room = max(min(request.body["max_bytes"], shared.config.fetch_max_bytes, connection_limit), 1)
         """The bytes that the response may still add."""
         self._size = 0
-        """The bytes in the response."""
+        """The bytes in the response. Like `_reserved`, they are charged to `_pool`, the memory for responses."""
         self._reserved = 0
         """The bytes set aside for this round's reads from the bookies."""
         self._overbooking = 1
         """Concurrent reads may reserve this multiple of the room. It grows while partitions turn out to have little."""
         self._cached_batches = 0
+        """The number of batches that the response has taken from the tail cache."""
         self._first_needs_read = False
         """Whether the response is empty, and its first partition with records must read them from the bookies. Later
         partitions then wait, because only the first batch may exceed the limits."""
@@ -137,7 +138,7 @@ class FetchCollector:
 
     async def run(self, max_wait: float) -> None:
         """Collect records into `fetches`, for up to `max_wait` seconds."""
-        wake = self._session.wake
+        wake = self._session.wake  # set when a partition changes, when memory is free again, and by the timer
         deadline = self._now() + max_wait
         may_shorten_wait = max_wait > 0
         self._expire_in(max_wait)
@@ -148,7 +149,7 @@ class FetchCollector:
                 await self._collect()
                 if self._is_complete():
                     extra_wait = self._time_for_opening_partitions()
-                    if extra_wait < SHORTEST_WAIT:
+                    if extra_wait < SHORTEST_WAIT:  # no partition is worth waiting for
                         break
                     self._expire_in(extra_wait)
                 elif may_shorten_wait and self._fetches_in_gaps():
@@ -157,6 +158,7 @@ class FetchCollector:
                     self._expire_in((deadline - self._now()) / 2)
                     may_shorten_wait = False
                 await wake.wait()
+
             in_gaps = self._fetches_in_gaps()
             if in_gaps:
                 await gather_paced(self._cover_gap, in_gaps, CONCURRENT_READS)
@@ -167,13 +169,17 @@ class FetchCollector:
             self._pool.release(self._size + self._reserved)
 
     def requeue(self) -> None:
-        """Let the session's next fetch examine the partitions that are not idle. Those that got records come last."""
-        changed = self._session.changed
+        """Let the session's next fetch examine the partitions that got records or an error, or are not caught up.
+
+        The others are idle, and are examined when they change. Those that got records come last in the session's order,
+        so that they cannot fill every response.
+        """
+        changed = self._session.changed  # an ordered set
         served = []
         for slot, fetch in self.fetches.items():
             if fetch.batches:
                 served.append(slot)
-                changed.pop(slot, None)
+                changed.pop(slot, None)  # added again below, at the end
                 continue
             partition = fetch.partition
             if partition is None or "error_code" in slot.result:
@@ -191,7 +197,10 @@ class FetchCollector:
         return self._has_failed or self._has_expired or self._size >= self._min_bytes or self._room <= 0
 
     def _time_for_opening_partitions(self) -> float:
-        """Return how much longer an empty response should wait for partitions that were only just opened."""
+        """Return how much longer an empty response should wait for partitions that were only just opened.
+
+        Such a partition is unreadable until the end of its log is known, and the client would get an error for it.
+        """
         if self._size:
             return 0.0
         wait = 0.0
@@ -217,11 +226,13 @@ class FetchCollector:
     async def _open_changed(self) -> None:
         """Add the session's partitions that may have news to `fetches`, and watch them for further changes."""
         cluster = self._cluster
+        # All earlier results depend on these. If one differs, the review counts every partition as changed.
         conditions = self._access.version, self._read_committed, cluster.epoch
         self._session.review(conditions, self._now())
         await paced(self._watch, self._session.take_changed())
 
     def _watch(self, slot: Slot) -> None:
+        """Add a partition to `fetches` if it is missing, and let its next change wake this request."""
         fetch = self.fetches.get(slot)
         if fetch is None:
             fetch = self._open(slot)
@@ -229,7 +240,8 @@ class FetchCollector:
         slot.watch(fetch.partition)
 
     def _open(self, slot: Slot) -> PartitionFetch:
-        """Look up a requested partition, and check that the client may read it here."""
+        """Look up a requested partition, and check that the client may read it here. On failure, set `error`."""
+        # Newer versions of Fetch give the topic's id, as bytes, instead of its name.
         name = slot.topic if isinstance(slot.topic, str) else self._cluster.names.get(slot.topic.hex())
         fetch = PartitionFetch(name or "", slot)
         try:
@@ -238,31 +250,35 @@ class FetchCollector:
             self._access.check(Operation.READ, TOPIC, name)
             fetch.partition = self._partitions.get(name, fetch.index, slot.wanted["current_leader_epoch"])
         except KafkaError as error:
-            self._fail(fetch, error.with_traceback(None))
+            self._fail(fetch, error.with_traceback(None))  # a stored traceback would keep its frames alive
         return fetch
 
     # --- one round ---
 
     async def _collect(self) -> None:
-        """Add the records that are available now: first from the tail cache, then from the bookies."""
+        """Add the records that are available now: first from the tail cache, then from the bookies.
+
+        Each pass of the loop reads concurrently, and then adds the results in the request's order.
+        """
         fetches = list(self.fetches.values())
         self._first_needs_read = False
         self._overbooking = 1
         needs_read = await paced(self._add_cached, fetches)
         to_read = list(compress(fetches, needs_read))
         while to_read:
-            share = max(self._room // len(to_read), MIN_READ)
-            got_room = await gather_paced(partial(self._read, share), to_read, CONCURRENT_READS)
+            bytes_per_read = max(self._room // len(to_read), MIN_READ)
+            got_room = await gather_paced(partial(self._read, bytes_per_read), to_read, CONCURRENT_READS)
             self._first_needs_read = False
             needs_read = await paced(self._add_read_or_cached, fetches)
 
             # Partitions still need a read if their batches have left the cache meanwhile, or if the others' reads had
             # reserved all the room. The latter get another chance only if those reads have left most of it unused.
             finished = set(to_read)
-            if any(got_room) and self._size < self._room:
+            is_mostly_empty = self._size < self._room
+            if any(got_room) and is_mostly_empty:
                 finished = set(compress(to_read, got_room))
                 self._overbooking *= OVERBOOKING_GROWTH
-            to_read = [each for each in compress(fetches, needs_read) if each not in finished]
+            to_read = [fetch for fetch in compress(fetches, needs_read) if fetch not in finished]
             fetches = to_read
 
     def _add_cached(self, fetch: PartitionFetch) -> bool:
@@ -273,46 +289,47 @@ class FetchCollector:
         if partition.stopped is not None:
             self._fail(fetch, partition.stopped)
             return False
-        records = partition.log
-        if not records.loaded:
+        partition_log = partition.log
+        if not partition_log.loaded:
+            return False  # the partition wakes this request when it is
+        readable_end = self._readable_end(partition)
+        self._check_if_at_tail(fetch, readable_end)
+        if fetch.offset == partition_log.end:
             return False
-        end = self._readable_end(partition)
-        self._check_if_at_tail(fetch, end)
-        if fetch.offset == records.end:
-            return False
-        if fetch.offset < records.start:
+        if fetch.offset < partition_log.start:
             self._fail_as_deleted(fetch, partition)
             return False
-        if fetch.offset > records.end:
-            return True  # to check whether the offset is out of range
+        if fetch.offset > partition_log.end:
+            return True  # this broker's end may be outdated, so `_read` checks whether the offset is out of range
 
-        while fetch.offset < end:
+        while fetch.offset < readable_end:
             limit = self._limit(fetch)
             if limit <= 0:
                 break
             cached = self._cached_batch(partition, fetch.offset)
             if cached is None:
-                self._first_needs_read = not self._size
+                response_is_empty = not self._size
+                self._first_needs_read = response_is_empty
                 return True
             if self._first_needs_read:
-                break
+                break  # an earlier partition must add the response's first batch, after its read
             batch, next_offset = cached
             size = len(batch)
             exceeds_memory_share = size > limit and bool(fetch.batches)
             if exceeds_memory_share or not self._fits(fetch, size):
-                self._min_bytes = 0
+                self._min_bytes = 0  # records are left over, so respond without waiting for more
                 break
             self._add(fetch, [batch], size, next_offset)
             self._traffic.cached_bytes_out += size
             self._cached_batches += 1
             if self._cached_batches == MAX_CACHED_BATCHES:
-                self._room = 0
+                self._room = 0  # the response counts as full
         return False
 
     def _check_if_at_tail(self, fetch: PartitionFetch, end: int) -> None:
         """Note whether a consumer has reached the end of the log as it was last seen, and remember the current end."""
         previous_end = fetch.slot.known_end
-        if previous_end is None:
+        if previous_end is None:  # the session examines this partition for the first time
             previous_end = end
         requested_offset = fetch.slot.wanted["fetch_offset"]
         if requested_offset >= previous_end:
@@ -320,15 +337,17 @@ class FetchCollector:
         fetch.slot.known_end = end
 
     def _cached_batch(self, partition: Partition, offset: int) -> tuple[bytes, int] | None:
-        """Return the cached batch at an offset and the offset after it, if this consumer may get it unchanged."""
+        """Return the cached batch at an offset and the offset after it, or None if the bookies must be read instead."""
         cached = self._cache.get(partition.cache_key, offset)
-        if cached is None or not partition.log.is_as_written(offset):
+        if cached is None:
+            return None
+        if not partition.log.is_as_written(offset):  # compaction or truncation may have removed some of its records
             return None
         may_be_aborted = self._read_committed and offset < partition.stable.committed_from
         if may_be_aborted:
             return None
         if self._version < FIRST_VERSION_WITH_ZSTD and codec_of(cached[0]) == ZSTD:
-            return None
+            return None  # the client cannot decompress it, so it must be rebuilt
         return cached
 
     async def _read(self, max_bytes: int, fetch: PartitionFetch) -> bool:
@@ -339,6 +358,8 @@ class FetchCollector:
         partition = fetch.partition
         assert partition is not None
         try:
+            # There is nothing to read beyond the known end. But the offset may be valid, if another writer has appended
+            # records. Unless it is certainly out of range, the consumer waits.
             if fetch.offset > partition.log.end:
                 if await is_out_of_range(partition, fetch.offset):
                     self._fail(fetch, KafkaError(Code.OFFSET_OUT_OF_RANGE))
@@ -353,7 +374,10 @@ class FetchCollector:
         return True
 
     async def _read_bookies(self, partition: Partition, offset: int, limit: int) -> Batches:
-        """Read batches. Their memory is reserved beforehand, and stays so until `_add_read` takes them."""
+        """Read up to `limit` bytes of batches. Their memory stays reserved until `_add_read` takes them.
+
+        The read itself reserves `limit`, which is exchanged for the real size once that is known.
+        """
         options = ReadOptions(
             max_bytes=limit,
             append_time=partition.topic.configs.get("message.timestamp.type") == "LogAppendTime",
@@ -364,7 +388,7 @@ class FetchCollector:
         self._pool.take(ENTRY_BYTES)  # a read ends with a whole entry, so it can exceed its limit by that much
         self._reserve(limit)
         try:
-            with partition.reads.request():
+            with partition.reads.request():  # lets the partition report an outage if its reads keep failing or hang
                 read = await partition.reader.read(offset, options)
             self._reserve(sum(map(len, read.batches)))
             return read
@@ -379,7 +403,7 @@ class FetchCollector:
             return False
         needs_read = self._add_cached(fetch)
         self._first_needs_read = False  # later partitions need not wait for it again
-        return needs_read and not fetch.batches
+        return needs_read and not fetch.batches  # one that has records already does not delay the response further
 
     def _add_read(self, fetch: PartitionFetch) -> None:
         """Move the batches in `fetch.read` to the response, or drop them if they no longer fit."""
@@ -390,21 +414,21 @@ class FetchCollector:
         size = sum(map(len, batches))
         self._unreserve(size)
         if not batches and fetch.gap_start is None:
-            fetch.gap_start = fetch.offset
+            fetch.gap_start = fetch.offset  # an empty read means that only missing offsets follow
         if self._fits(fetch, size):
             self._add(fetch, batches, size, next_offset)
         has_more_records = fetch.offset < self._readable_end(fetch.partition)
         if has_more_records:
-            self._min_bytes = 0
+            self._min_bytes = 0  # respond without waiting for more
 
-    # --- logs that end with missing offsets ---
+    # --- gaps: logs that end with missing offsets, such as those of an aborted transaction ---
 
     def _fetches_in_gaps(self) -> list[PartitionFetch]:
         """Return the partitions in which the consumer has only missing offsets left, and would get nothing."""
         return [
-            each
-            for each in self.fetches.values()
-            if each.gap_start is not None and not each.batches and each.error is None
+            fetch
+            for fetch in self.fetches.values()
+            if fetch.gap_start is not None and not fetch.batches and fetch.error is None
         ]
 
     async def _cover_gap(self, fetch: PartitionFetch) -> None:
@@ -437,7 +461,7 @@ class FetchCollector:
             self._pool.notify(self._session.wake.set, may_use_reserve=fetch.is_at_tail)
             return 0
         memory_share = (free - self._size) // 2  # so the response gets half of what was free, in case its client stalls
-        if not self._size:
+        if not self._size:  # an empty response must make progress, however little is free
             memory_share = max(memory_share, MIN_RESPONSE)
         unreserved_room = self._room * self._overbooking - self._reserved
         return min(fetch.room, self._room, unreserved_room, memory_share)
@@ -447,6 +471,7 @@ class FetchCollector:
         return not self._size or (size <= fetch.room and size <= self._room)
 
     def _add(self, fetch: PartitionFetch, batches: list[bytes], size: int, next_offset: int) -> None:
+        """Add batches of `size` bytes to the response, and charge them to its limits and to the memory pool."""
         fetch.batches += batches
         fetch.offset = next_offset
         fetch.room -= size
@@ -475,7 +500,7 @@ class FetchCollector:
     async def _fail_read(self, fetch: PartitionFetch, partition: Partition, error: BookKeeperError) -> None:
         """Fail a partition after a read error: as out of range if its records are gone, else with a retriable code."""
         with suppress(BookKeeperError):
-            await partition.log.refresh()
+            await partition.log.refresh()  # for the current log start offset
         if fetch.offset < partition.log.start:  # retention has deleted the segment meanwhile
             self._fail_as_deleted(fetch, partition)
             return

@@ -26,6 +26,7 @@ FIRST_VERSIONS = {LATEST: 0, EARLIEST: 0, MAX_TIMESTAMP: 7, EARLIEST_LOCAL: 8, L
 """The version of ListOffsets that introduced each."""
 
 _LOG_BOUNDS = LATEST, EARLIEST, EARLIEST_LOCAL
+"""Those that ask for an end of the log, and not for a record."""
 
 
 class OffsetApis:
@@ -36,44 +37,63 @@ class OffsetApis:
         self._partitions = partitions
 
     async def list_offsets(self, request: Request[wire.ListOffsetsRequest]) -> Message:
+        """Return an offset for each requested partition: an end of its log, or that of a record found by time."""
         finder = PartitionFinder(self._cluster, self._partitions)
         read_committed = request.body["isolation_level"] == READ_COMMITTED
 
-        async def serve(name: str, wanted: wire.ListOffsetsPartition) -> Message:
-            request.access.check(Operation.DESCRIBE, TOPIC, name)
-            partition = await finder.find(name, wanted["partition_index"], wanted["current_leader_epoch"])
+        async def list_offset(topic_name: str, wanted: wire.ListOffsetsPartition) -> Message:
+            """Return one partition's result. A `KafkaError` from any check becomes that partition's error code."""
+            request.access.check(Operation.DESCRIBE, TOPIC, topic_name)
+            partition = await finder.find(topic_name, wanted["partition_index"], wanted["current_leader_epoch"])
             timestamp = wanted["timestamp"]
             _check_timestamp(timestamp, request.version)
             found = await _find_offset(partition, timestamp)
-            if found is not None and read_committed and partition.stable.in_use:
+            may_have_transactions = partition.stable.in_use
+            if found is not None and read_committed and may_have_transactions:
                 found = await _limit_to_stable(partition, timestamp, found)
 
-            if request.version == 0:  # it returns a list, and has no result for "not found"
-                offset = partition.log.end if found is None else found.offset
-                return {"old_style_offsets": [offset][: wanted["max_num_offsets"]]}
+            if request.version == 0:
+                return _version_0_result(partition, found, wanted["max_num_offsets"])
             if found is None:
-                return {}
+                return {}  # the fields default to -1, which means that there is no such offset
             return {"offset": found.offset, "timestamp": found.timestamp, "leader_epoch": self._cluster.epoch}
 
-        return await serve_partitions(request.body["topics"], serve, name_field="name", index_field="partition_index")
+        topics = request.body["topics"]
+        return await serve_partitions(topics, list_offset, name_field="name", index_field="partition_index")
 
     async def offset_for_leader_epoch(self, request: Request[wire.OffsetForLeaderEpochRequest]) -> Message:
         """Return the end offsets of leader epochs, by which consumers detect records lost in a metadata restore."""
         cluster = self._cluster
         finder = PartitionFinder(cluster, self._partitions)
 
-        async def serve(name: str, wanted: wire.OffsetForLeaderPartition) -> Message:
-            if not request.access.allows(Operation.CLUSTER_ACTION, CLUSTER):
-                request.access.check(Operation.DESCRIBE, TOPIC, name)
-            partition = await finder.find(name, wanted["partition"], wanted["current_leader_epoch"])
-            log_end = await offsets.highest_position(partition)
-            epoch = wanted["leader_epoch"]
-            if not 0 <= epoch <= cluster.highest_epoch:
-                return {}
-            next_epoch_start = await partition.log.end_of_epoch(epoch, cluster.epoch)
-            return {"leader_epoch": epoch, "end_offset": log_end if next_epoch_start is None else next_epoch_start}
+        async def find_epoch_end(topic_name: str, wanted: wire.OffsetForLeaderPartition) -> Message:
+            """Return one partition's result: the first offset of a later epoch, or else the end of the log.
 
-        return await serve_partitions(request.body["topics"], serve, name_field="topic", index_field="partition")
+            A `KafkaError` from any check becomes that partition's error code.
+            """
+            # As in Kafka, the permission that brokers have on the cluster replaces the one on the topic.
+            if not request.access.allows(Operation.CLUSTER_ACTION, CLUSTER):
+                request.access.check(Operation.DESCRIBE, TOPIC, topic_name)
+            partition = await finder.find(topic_name, wanted["partition"], wanted["current_leader_epoch"])
+            # A consumer goes back to the returned offset if it is beyond it, so this end must not be outdated.
+            log_end = await offsets.highest_position(partition)
+
+            epoch = wanted["leader_epoch"]
+            is_known_epoch = 0 <= epoch <= cluster.highest_epoch
+            if not is_known_epoch:
+                return {}  # the fields default to -1, which means that the epoch and its end are undefined
+            next_epoch_start = await partition.log.end_of_epoch(epoch, current=cluster.epoch)
+            end_offset = log_end if next_epoch_start is None else next_epoch_start
+            return {"leader_epoch": epoch, "end_offset": end_offset}
+
+        topics = request.body["topics"]
+        return await serve_partitions(topics, find_epoch_end, name_field="topic", index_field="partition")
+
+
+def _version_0_result(partition: Partition, found: TimedOffset | None, max_num_offsets: int) -> Message:
+    """Return a result of ListOffsets 0: a list of offsets. It cannot say "not found", and gives the log's end then."""
+    offset = partition.log.end if found is None else found.offset
+    return {"old_style_offsets": [offset][:max_num_offsets]}
 
 
 def _check_timestamp(timestamp: int, version: int) -> None:
@@ -93,15 +113,20 @@ async def _find_offset(partition: Partition, timestamp: int) -> TimedOffset | No
         return await offsets.first_with_highest_time(partition)
     if timestamp == LATEST_TIERED:
         return None  # clients see offloaded records as local ones
+
+    # The timestamp is one of `_LOG_BOUNDS`.
     end = await offsets.high_watermark(partition)  # this also brings the log start offset up to date
     return TimedOffset(end if timestamp == LATEST else partition.log.start)
 
 
 async def _limit_to_stable(partition: Partition, timestamp: int, found: TimedOffset) -> TimedOffset | None:
-    """Limit the result of ListOffsets to the last stable offset, for a client that reads only committed records."""
-    await partition.stable.update()
+    """Limit the result of ListOffsets to the last stable offset, for a client that reads only committed records.
+
+    An end of the log is lowered to that offset. A record at or beyond it counts as not found, which gives None.
+    """
+    await partition.stable.update()  # so that transactions that ended before this request count as ended
     if not partition.is_readable(read_committed=True):
-        raise KafkaError(Code.NOT_LEADER_OR_FOLLOWER)
+        raise KafkaError(Code.NOT_LEADER_OR_FOLLOWER)  # the last stable offset is not known yet, so the client retries
     if timestamp in _LOG_BOUNDS:
         return TimedOffset(min(found.offset, partition.stable.offset))
     return found if found.offset < partition.stable.offset else None

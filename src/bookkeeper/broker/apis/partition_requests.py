@@ -34,9 +34,12 @@ class PartitionFinder:
     async def find(self, name: str, index: int, leader_epoch: int = -1) -> Partition:
         """Return a partition that this broker leads. Raises `KafkaError`.
 
-        A broker without its registration fails at once, because its store may not respond (spec broker §6.1).
+        `leader_epoch` is the one that the client knows, or -1 for none. The client may have newer metadata than this
+        broker, so a failed lookup is repeated after a refresh. A broker without its registration skips that, because
+        its store may not respond (spec broker §6.1).
         """
-        if not self._has_refreshed and self._cluster.active:
+        may_refresh = not self._has_refreshed and self._cluster.active
+        if may_refresh:
             with suppress(KafkaError):
                 return self._partitions.get(name, index, leader_epoch)
             await self._cluster.refresh()
@@ -54,10 +57,12 @@ async def serve_partitions(
     """
 
     async def serve_one(item: tuple[Any, Any]) -> Message:
+        """Return the result or the error of one requested partition."""
         topic, wanted = item
         name = topic[name_field]
         index = wanted[index_field]
-        defaults = {index_field: index, "low_watermark": -1}  # the encoder ignores a field that the response lacks
+        # A failed partition of DeleteRecords needs `low_watermark`. The encoder ignores it for the other APIs.
+        defaults = {index_field: index, "low_watermark": -1}
         try:
             return defaults | await serve(name, wanted)
         except BookKeeperError as error:
@@ -69,6 +74,7 @@ async def serve_partitions(
     results = iter(await gather_paced(serve_one, items, CONCURRENT_PARTITIONS))
 
     def with_results(topic: _Topic) -> Message:
+        """Replace a topic's requested partitions by their results, which come in the order of the request."""
         return {**topic, "partitions": [next(results) for _ in topic["partitions"]]}
 
     return {"topics": await paced(with_results, topics)}

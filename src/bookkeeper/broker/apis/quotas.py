@@ -43,9 +43,15 @@ class _Filter(NamedTuple):
     """Whether it must have no other types."""
 
     def matches(self, entity: dict[str, str]) -> bool:
+        """Return whether the filter selects an entity, which is given as its names by entity type."""
         if self.strict and entity.keys() != self.names.keys():
             return False
-        return all(kind in entity and name in (None, entity[kind]) for kind, name in self.names.items())
+        for kind, required_name in self.names.items():
+            if kind not in entity:
+                return False
+            if required_name is not None and entity[kind] != required_name:
+                return False
+        return True
 
 
 class QuotaApis:
@@ -55,20 +61,23 @@ class QuotaApis:
         self._quotas = quotas
 
     async def describe_client_quotas(self, request: Request[wire.DescribeClientQuotasRequest]) -> Message:
+        """Return the stored quotas of the entities that match the request's filter."""
         try:
             request.access.check(Operation.DESCRIBE_CONFIGS, CLUSTER)
             wanted = _parse_filter(request.body)
             limits = (await self._quotas.refresh()).limits
         except BookKeeperError as error:
             return kafka_error(error, Code.REQUEST_TIMED_OUT).fields() | {"entries": None}
-        values: dict[tuple[str | None, str | None], list[Message]] = defaultdict(list)
+
+        values_by_entity: dict[tuple[str | None, str | None], list[Message]] = defaultdict(list)
         for key in sorted(limits, key=sort_order):
-            values[key.user, key.client_id].append({"key": key.kind, "value": limits[key]})
+            values_by_entity[key.user, key.client_id].append({"key": key.kind, "value": limits[key]})
+
         entries = []
-        for (user, client_id), found in values.items():
-            entity = {kind: name for kind, name in ((USER, user), (CLIENT_ID, client_id)) if name is not None}
+        for (user, client_id), values in values_by_entity.items():
+            entity = _entity(user, client_id)
             if wanted.matches(entity):
-                entries.append({"entity": _encode_entity(entity), "values": found})
+                entries.append({"entity": _encode_entity(entity), "values": values})
         return SUCCESS | {"entries": entries}
 
     async def alter_client_quotas(self, request: Request[wire.AlterClientQuotasRequest]) -> Message:
@@ -78,16 +87,14 @@ class QuotaApis:
         try:
             request.access.check(Operation.ALTER_CONFIGS, CLUSTER)
             outcomes = await _validate(entries)
-            changes: dict[QuotaKey, float | None] = {}
-            for outcome in outcomes:
-                if not isinstance(outcome, KafkaError):
-                    changes.update(outcome)
+            changes = _merge_valid(outcomes)
             if changes and not request.body["validate_only"]:
                 await self._quotas.store.change(changes)
-                await self._quotas.refresh()
+                await self._quotas.refresh()  # so that they apply here before the client gets its response
                 log.info("%r changed %d quotas", request.access.principal, len(changes))
-        except BookKeeperError as error:
+        except BookKeeperError as error:  # a missing permission or a failure of the store fails every entry
             outcomes = [kafka_error(error, Code.REQUEST_TIMED_OUT)] * len(entries)
+
         results = []
         for entry, outcome in zip(entries, outcomes, strict=True):
             status = outcome.fields() if isinstance(outcome, KafkaError) else SUCCESS
@@ -95,12 +102,30 @@ class QuotaApis:
         return {"entries": results}
 
 
+def _merge_valid(outcomes: Sequence[Changes | KafkaError]) -> dict[QuotaKey, float | None]:
+    """Return the changes of all entries that were not refused."""
+    changes: dict[QuotaKey, float | None] = {}
+    for outcome in outcomes:
+        if not isinstance(outcome, KafkaError):
+            changes.update(outcome)
+    return changes
+
+
+def _entity(user: str | None, client_id: str | None) -> dict[str, str]:
+    """Return a quota's names by entity type. None means that the quota does not have that type."""
+    names = {USER: user, CLIENT_ID: client_id}
+    return {kind: name for kind, name in names.items() if name is not None}
+
+
 def _encode_entity(entity: dict[str, str]) -> list[Message]:
     return [{"entity_type": kind, "entity_name": None if name == DEFAULT else name} for kind, name in entity.items()]
 
 
 def _parse_filter(body: wire.DescribeClientQuotasRequest) -> _Filter:
-    """Raises `KafkaError` with the code that Kafka gives."""
+    """Return the filter of a DescribeClientQuotas request. Raises `KafkaError` with the code that Kafka gives.
+
+    As in Kafka, a filter may ask for the entity type `ip`. It matches nothing, because this broker has no such quotas.
+    """
     names: dict[str, str | None] = {}
     for component in body["components"]:
         kind = component["entity_type"]
@@ -117,7 +142,9 @@ def _parse_filter(body: wire.DescribeClientQuotasRequest) -> _Filter:
 def _required_name(match_type: int, name: str | None) -> str | None:
     """Return the stored name that one component of a filter matches, or None for any. Raises `KafkaError`."""
     if match_type == _Match.EXACT and name is not None:
-        return "" if name == DEFAULT else name  # no quota has either as its literal name
+        if name == DEFAULT:  # the stored name of the default, which an exact match must not find
+            return ""  # matches nothing, because no quota has an empty name
+        return name
     if match_type == _Match.DEFAULT and name is None:
         return DEFAULT
     if match_type == _Match.ANY and name is None:
@@ -127,6 +154,7 @@ def _required_name(match_type: int, name: str | None) -> str | None:
 
 async def _validate(entries: Sequence[wire.EntryData]) -> list[Changes | KafkaError]:
     """Return each entry's changes, or why it is refused."""
+    # An entity is a set of (entity type, name) pairs, which a request may list in any order.
     identities = [frozenset(tuple(part.values()) for part in entry["entity"]) for entry in entries]
     counts = Counter(identities)
 
@@ -142,20 +170,8 @@ async def _validate(entries: Sequence[wire.EntryData]) -> list[Changes | KafkaEr
 
 
 def _parse_changes(entry: wire.EntryData) -> Changes:
-    """Raises `InvalidQuotaError`."""
-    names: dict[str, str] = {}
-    for part in entry["entity"]:
-        entity_type = part["entity_type"]
-        name = part["entity_name"]
-        if entity_type not in (USER, CLIENT_ID):
-            raise InvalidQuotaError(f"this broker has quotas only for the entity types {USER} and {CLIENT_ID}")
-        if name == DEFAULT:
-            raise InvalidQuotaError(f"{DEFAULT} is no wildcard in Kafka's API: use --entity-default, or a null name")
-        names[entity_type] = DEFAULT if name is None else name
-    user = names.get(USER)
-    client_id = names.get(CLIENT_ID)
-    check_quota(QuotaKey(user, client_id, KINDS[0]), None)  # also if there are no operations
-
+    """Return the new limit for each quota that an entry changes, or None to remove it. Raises `InvalidQuotaError`."""
+    user, client_id = _parse_entity(entry)
     changes: dict[QuotaKey, float | None] = {}
     for operation in entry["ops"]:
         key = QuotaKey(user, client_id, operation["key"])
@@ -167,3 +183,21 @@ def _parse_changes(entry: wire.EntryData) -> Changes:
         elif key.kind in KINDS:  # as in Kafka, removing any other kind succeeds
             changes[key] = None
     return changes
+
+
+def _parse_entity(entry: wire.EntryData) -> tuple[str | None, str | None]:
+    """Return an entry's user and client id, each None if its entity lacks that type. Raises `InvalidQuotaError`."""
+    names: dict[str, str] = {}
+    for part in entry["entity"]:
+        entity_type = part["entity_type"]
+        name = part["entity_name"]
+        if entity_type not in (USER, CLIENT_ID):
+            raise InvalidQuotaError(f"this broker has quotas only for the entity types {USER} and {CLIENT_ID}")
+        if name == DEFAULT:
+            raise InvalidQuotaError(f"{DEFAULT} is no wildcard in Kafka's API: use --entity-default, or a null name")
+        names[entity_type] = DEFAULT if name is None else name
+    user = names.get(USER)
+    client_id = names.get(CLIENT_ID)
+    # With a valid kind and no limit, this raises only if the names are invalid or both are missing.
+    check_quota(QuotaKey(user, client_id, KINDS[0]), limit=None)
+    return user, client_id

@@ -27,6 +27,7 @@ class StorageApis:
         self._partitions = partitions
 
     async def delete_records(self, request: Request[wire.DeleteRecordsRequest]) -> Message:
+        """Delete each requested partition's records before an offset, and return the new log start offsets."""
         finder = PartitionFinder(self._cluster, self._partitions)
 
         async def serve(name: str, wanted: wire.DeleteRecordsPartition) -> Message:
@@ -43,20 +44,21 @@ class StorageApis:
             return denial.fields()
         cluster = self._cluster
         wants_all = request.body["topics"] is None
-        requested = {each["topic"]: each["partitions"] for each in request.body["topics"] or ()}
+        indexes_by_topic = {wanted["topic"]: wanted["partitions"] for wanted in request.body["topics"] or ()}
 
         topics = []
         for topic in cluster.topics.values():
-            indexes = range(topic.partitions) if wants_all else sorted(set(requested.get(topic.name, ())))
+            indexes = range(topic.partitions) if wants_all else sorted(set(indexes_by_topic.get(topic.name, ())))
             led = [index for index in indexes if cluster.leads(topic, index)]
             if not led or not is_topic_name(topic.name):
                 continue
             results = await gather_paced(partial(self._describe_size, topic), led, CONCURRENT_PARTITIONS)
-            topics.append({"name": topic.name, "partitions": [each for each in results if each is not None]})
+            described = [result for result in results if result is not None]
+            topics.append({"name": topic.name, "partitions": described})
         return {"results": [{"log_dir": self._namespace.path, "topics": topics}]}
 
     async def _describe_size(self, topic: Topic, index: int) -> Message | None:
-        """Return None for a partition that has moved, or is still being recovered."""
+        """Return a partition's part of the response, or None if it has moved or is still being recovered."""
         try:
             size = await stored_size(self._partitions.get(topic.name, index))
         except KafkaError:
