@@ -30,7 +30,9 @@ class BrokerCatalog(TopicRequests):
     ) -> dict[str, Topic]:
         """Choose leaders for those `topics` that are in `names`, and return the topics that change.
 
-        The caller stores them in `tx`. If they need a higher assignment epoch, this raises it in the same transaction.
+        The caller stores them in `tx`. Their leader epochs come from the assignment epoch, a counter of the changes of
+        leader. If they need a higher one, this raises it in the same transaction. Without a broker that can lead,
+        nothing changes.
         """
         epoch = await self._leader_epoch.read_in(tx)
         brokers = self._candidates()

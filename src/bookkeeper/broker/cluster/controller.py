@@ -33,13 +33,14 @@ class Controller:
         """Wait until a partition needs another leader, and then store new leaders."""
         cluster = self._cluster
         await cluster.until(self._has_leaders_to_change)
-        await cluster.refresh()
+        await cluster.refresh()  # to choose among the brokers that run now
         moves = await transact(self._tree, self._store_leaders)
-        await cluster.refresh()
+        await cluster.refresh()  # so that the next call sees the new leaders
         for name, partitions in moves.items():
             log.info("leader epoch %d: %s moves partition %s", cluster.highest_epoch, name, ", ".join(partitions))
 
     def _has_leaders_to_change(self) -> bool:
+        """Return whether this broker is the controller, and a rebalance of its cached topics would change any."""
         cluster = self._cluster
         if not cluster.is_controller:
             return False
@@ -52,10 +53,10 @@ class Controller:
         """Rebalance the stored topics. Return descriptions of the partitions that move, by topic name."""
         catalog = self._cluster.catalog
         topic_list = catalog.topic_list
-        await tx.hold(topic_list.updating)
+        await tx.hold(topic_list.updating)  # a lock, so that this process's own changes of the list do not conflict
         await tx.prefetch([topic_list.path, self._cluster.leader_epoch.path])
         stored = await topic_list.read_in(tx)
-        if not self._cluster.is_controller:
+        if not self._cluster.is_controller:  # the role may have passed on during the waits above
             return {}
         changed = await catalog.assign_in(tx, stored.value, names=stored.value)
         await topic_list.change_in(tx, stored, changed)
@@ -65,9 +66,9 @@ class Controller:
     async def finish_topic_operations(self) -> None:
         """Wait until a topic is being changed or deleted, and finish that if its own process does not do so in time."""
         await self._cluster.until(lambda: bool(self._pending_topics()))
-        earlier = {(topic.id, topic.state) for topic in self._pending_topics()}
+        pending_before = {(topic.id, topic.state) for topic in self._pending_topics()}
         await asyncio.sleep(FINISH_AFTER_SECONDS)
-        overdue = [topic for topic in self._pending_topics() if (topic.id, topic.state) in earlier]
+        overdue = [topic for topic in self._pending_topics() if (topic.id, topic.state) in pending_before]
         await self._cluster.catalog.finish_all(overdue, _log_failure)
 
     def _pending_topics(self) -> list[Topic]:

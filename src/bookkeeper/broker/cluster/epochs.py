@@ -58,7 +58,7 @@ class AssignmentEpoch(NamedTuple):
 
     def epoch_of(self, topic: Topic, partition: int) -> int:
         """Return a partition's leader epoch."""
-        has_own_epoch = partition < len(topic.leader_epochs)
+        has_own_epoch = partition < len(topic.leader_epochs)  # false until the controller has stored one
         if not has_own_epoch:
             return self.latest
         own = min(topic.leader_epochs[partition], self.latest)  # a backup may have copied the topic after the counter
@@ -97,6 +97,7 @@ class LeaderEpoch:
         self._namespace = namespace
         self._record = _StoredEpochs(namespace.context.tree, self.path, {})
         self._raised = asyncio.Event()
+        """Set when this broker has found a higher record epoch in a ledger id, which `publish` must store."""
         self._reading = asyncio.Lock()
         self._reads_started = 0
         self._reads_done = 0
@@ -115,11 +116,11 @@ class LeaderEpoch:
         Concurrent callers share one read. Gives up if the metadata store does not respond, so that consumers can commit
         offsets during a short outage.
         """
-        first_read_after_call = self._reads_started + 1
+        first_read_after_call = self._reads_started + 1  # one that is in flight already may return an older value
         with suppress(MetadataError, TimeoutError):
             async with asyncio.timeout(CATCH_UP_SECONDS), self._reading:
                 if self._reads_done >= first_read_after_call:
-                    return
+                    return  # another caller has made that read while this one waited for the lock
                 self._reads_started += 1
                 await self._advance_to_next_ledger()
                 self._reads_done = self._reads_started
@@ -148,15 +149,18 @@ class LeaderEpoch:
         highest_seen = self.assignment
 
         async def advance(rows: Rows) -> Rows:
+            """Return the epochs to store in place of `rows`."""
             stored = self._observe(rows)
-            was_restored = stored.latest < highest_seen
+            was_restored = stored.latest < highest_seen  # nothing else lowers the stored counter
             latest = next_epoch(highest_seen) if was_restored else stored.latest
             latest = max(latest, first_assignment_epoch(self.value))
-            floor = stored.floor if latest == stored.latest else latest
+            has_jumped = latest != stored.latest
+            floor = latest if has_jumped else stored.floor  # a new floor makes every consumer validate its position
             return {"epoch": self.value, "assignment": latest, "floor": floor}
 
         await self._advance_to_next_ledger()
-        self._observe(await self._record.update(advance))
+        updated = await self._record.update(advance)
+        self._observe(updated)
 
     async def publish(self) -> None:
         """Wait until this broker raises the record epoch, and then store it for the other brokers.

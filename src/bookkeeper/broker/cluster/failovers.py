@@ -36,6 +36,7 @@ class Failovers:
         cluster = self._cluster
         await cluster.until(self._has_replaced_a_broker)
         clean_stops = await self._clean_stops.read()
+        # This broker's own registration is among the departed ones if it has had to register again.
         others = [node for node in cluster.departed.values() if node.id != cluster.node_id]
         cluster.departed.clear()
         has_failure = any(_registration_name(node) not in clean_stops for node in others)
@@ -54,9 +55,9 @@ class Failovers:
         cluster = self._cluster
         has_other_brokers = len(cluster.brokers) > 1
         if not (cluster.active and has_other_brokers):
-            return
+            return  # there is no registration to name, or no broker to read it
         own = cluster.brokers[cluster.node_id]
-        rows_to_keep = len(cluster.brokers)
+        rows_to_keep = len(cluster.brokers)  # bounds the table, but leaves room for all brokers to stop at once
 
         async def add_stop(stops: Rows) -> Rows:
             newest = list(stops.items())[-rows_to_keep:]

@@ -23,17 +23,19 @@ def plan_leader_changes(
 ) -> LeaderChanges:
     """Balance all `topics` over the `brokers`, and return the resulting changes to those in `names`.
 
-    `epoch` is the current assignment epoch.
+    `epoch` is the current assignment epoch: the counter from which a partition takes its leader epoch when it gets a
+    leader. It must rise with a change of leader, so that clients can tell the new metadata from the old.
     """
     balanced = assign(topics, brokers)
-    pairs = [(topics[name], balanced[name]) for name in names if name in balanced]
+    old_and_new = [(topics[name], balanced[name]) for name in names if name in balanced]
     if len(brokers) == 1:  # no other broker can have announced a new partition, so its epoch need not rise
-        raises_epoch = any(describe_moves(old, new) for old, new in pairs)
+        raises_epoch = any(describe_moves(old, new) for old, new in old_and_new)
     else:
-        raises_epoch = any(old.leaders != new.leaders for old, new in pairs)
+        raises_epoch = any(old.leaders != new.leaders for old, new in old_and_new)
     new_epoch = next_epoch(epoch) if raises_epoch else epoch
+
     changed = {}
-    for old, new in pairs:
+    for old, new in old_and_new:
         updated = with_epochs(old, new, current=epoch, moved=new_epoch)
         if updated != old:
             changed[updated.name] = updated

@@ -42,6 +42,14 @@ class Membership:
         cluster.cluster_id = instance_id or "bookkeeper"
         cluster.endpoints = endpoints
         await self._registration.register()
+        self._start_tasks()
+        # Clients should find leaders from their first request on. Even a lone broker may have to wait for that: at a
+        # new address it has a new node id, to which the controller must first move the partitions.
+        await cluster.await_leaders(list(cluster.topics))
+
+    def _start_tasks(self) -> None:
+        """Repeat each of a member's steps in a task of its own, until `stop`. The keys name them in the log."""
+        cluster = self._cluster
         steps: dict[str, Callable[[], Awaitable[None]]] = {
             "registering the broker": self._registration.renew,
             "watching the topics": self._follow_topics,
@@ -55,7 +63,6 @@ class Membership:
         }
         for what, step in steps.items():
             self._tasks.spawn(repeat(what, step, STEP_PAUSE_SECONDS), name=what)
-        await cluster.await_leaders(list(cluster.topics))  # at a new address, the only broker has a new id
 
     async def stop(self) -> None:
         """Leave the cluster, so that the controller moves this broker's partitions at once."""

@@ -21,6 +21,7 @@ from ..errors import Code, KafkaError
 BLOCK_SIZE = 1000
 BLOCK_SECONDS = 1.0
 IDS_PER_MS = 1 << 16
+"""A block starts no lower than the wall clock's milliseconds times this."""
 
 
 class _Counter(NamedTuple):
@@ -45,7 +46,7 @@ class ProducerIds:
         self._reserving = asyncio.Lock()
 
     async def next(self) -> int:
-        """Return a new producer id. Also raises `KafkaError`."""
+        """Return a new producer id, from a new block if needed. Raises `KafkaError` if no block is usable."""
         async with self._reserving:
             for _ in range(MAX_ATTEMPTS):  # `highest` can use up a block while it is being reserved
                 has_ids_left = self._next < self._block_end
@@ -72,7 +73,7 @@ class ProducerIds:
     async def _reserve_block(self, tx: TreeTransaction) -> int:
         """Advance the stored counter past a new block, and return the block's first id."""
         first_unreserved = self._first_unreserved(await tx.get(self._path))
-        clock_bound = self._runtime.wall_ms() * IDS_PER_MS
+        clock_bound = self._runtime.wall_ms() * IDS_PER_MS  # in case a restore has set the counter back
         first = max(first_unreserved, self._next, clock_bound)
         counter = _Counter(next=first + BLOCK_SIZE, token=self._runtime.uuid())
         tx.put(self._path, _COUNTER.encode(counter))

@@ -52,24 +52,42 @@ class Registration:
         self._node_ids = LargeTable(namespace, NODE_IDS)
 
     async def register(self) -> None:
-        """Join the running brokers. Raises `ConfigurationError`, `OldBrokerError` and `MetadataError`."""
-        cluster = self._cluster
-        await exclude_old_brokers(self._namespace)
-        ledger_id = await self._namespace.context.ledgers.reserve_id()
-        cluster.leader_epoch.issued(ledger_id)
-        await cluster.leader_epoch.synchronise()
-        await cluster.refresh_factors()
+        """Join the running brokers under a node id. When this returns, the broker is active and may serve clients.
+
+        Raises `StartConflictError` if it gets no node id, `OldBrokerError` if a broker of release 0.6.0 or earlier is
+        running, and also `ConfigurationError` and `MetadataError`.
+        """
+        await exclude_old_brokers(self._namespace)  # also keeps such brokers from starting later
+        # Clients may be served as soon as the registration exists, so load what they will be told first.
+        await self._update_leader_epoch()
+        await self._cluster.refresh_factors()  # the topics' replication factors
         for _ in range(MAX_ATTEMPTS):
-            await cluster.refresh()
-            node_ids = await self._node_ids.update(self._with_own_id)
-            cluster.node_id = node_ids[cluster.address]
-            cluster.registration = await self._create_record()
-            await cluster.refresh()
-            cluster.notify()
-            if cluster.active:
+            holds_node_id = await self._try_to_register()
+            if holds_node_id:
                 return
             await self.leave()  # another broker took the same id at the same time
         raise StartConflictError("could not get a node id: set node.id")
+
+    async def _update_leader_epoch(self) -> None:
+        """Bring this broker's leader epochs and the stored ones up to date, since a restore may have raised them.
+
+        The epoch of new records is the high bits of a new ledger's id. So this allocates an id, but creates no ledger.
+        """
+        leader_epoch = self._cluster.leader_epoch
+        ledger_id = await self._namespace.context.ledgers.reserve_id()
+        leader_epoch.issued(ledger_id)  # raises the broker's epoch to that of the id
+        await leader_epoch.synchronise()
+
+    async def _try_to_register(self) -> bool:
+        """Choose a node id, and register under it. Return whether this broker then holds that id."""
+        cluster = self._cluster
+        await cluster.refresh()  # the choice must avoid the ids of the running brokers
+        ids_by_address = await self._node_ids.update(self._with_own_id)
+        cluster.node_id = ids_by_address[cluster.address]
+        cluster.registration = await self._create_record()
+        await cluster.refresh()  # to see the new registration, and any rival one with the same id
+        cluster.notify()  # the refresh does so only if it finds a change, but a watch may have found that earlier
+        return cluster.active
 
     async def leave(self) -> None:
         """Stop serving, and delete the registration if there is one."""
@@ -81,7 +99,10 @@ class Registration:
                 await registration.release()
 
     async def renew(self) -> None:
-        """Wait until the registration ends, and register again as soon as the broker may serve."""
+        """Wait until the registration ends, and register again as soon as the broker may serve.
+
+        It may not while it has *withdrawn*, because it is cut off from the bookies or its machine is slow.
+        """
         cluster = self._cluster
         if cluster.registration is not None:
             await self._leave_when_ended(cluster.registration)
@@ -97,19 +118,22 @@ class Registration:
         cluster = self._cluster
         stops_serving = cluster.until(lambda: cluster.withdrawn or not cluster.active)
         await first_completed([registration.lost.wait(), stops_serving])
-        holder = cluster.brokers.get(cluster.node_id)
+        holder = cluster.brokers.get(cluster.node_id)  # the registration that has the id now, which may be this one
         if not cluster.withdrawn:
             log.warning("broker %d has lost its registration and serves nothing until it is back", cluster.node_id)
         cluster.lost_at = self._namespace.context.runtime.now()
         await self.leave()
+
         if holder is None:
             return
         is_newer = age_rank(holder.path) > age_rank(registration.path)
-        if is_newer and holder.endpoints == cluster.endpoints:
+        has_same_address = holder.endpoints == cluster.endpoints
+        if is_newer and has_same_address:
             log.error("another broker advertises %s: give each broker its own address", holder.address)
             await cluster.until(lambda: cluster.brokers.get(cluster.node_id) != holder)
 
     async def _create_record(self) -> EphemeralNode:
+        """Store the ephemeral record by which other brokers find this one and its capabilities."""
         node = Node(
             id=self._cluster.node_id,
             endpoints=self._cluster.endpoints,
@@ -123,13 +147,15 @@ class Registration:
 
     async def _with_own_id(self, stored: Rows) -> Rows:
         """Return the table of node ids by address, with this broker and the other running ones at its end."""
-        running = {}
+        running = {}  # node ids by address
         for node in self._cluster.brokers.values():
             for endpoint in node.endpoints.values():
                 running[str(endpoint)] = node.id
         own_id = self._choose_id({**stored, **running})
         for endpoint in self._cluster.endpoints.values():
             running[str(endpoint)] = own_id
+
+        # A stopped broker's row stays until its address or its id is used again, or it is among the oldest of too many.
         stopped = []
         for address, node_id in stored.items():
             is_in_use = address in running or node_id in running.values()
@@ -140,6 +166,7 @@ class Registration:
     def _choose_id(self, ids_by_address: Rows) -> int:
         """Return the configured node id, or else the one last used at this broker's address, or else a new one."""
         cluster = self._cluster
+        # A registration with this broker's own addresses is taken for that of its previous run, whose id it may reuse.
         others = {node.id: node for node in cluster.brokers.values() if node.endpoints != cluster.endpoints}
         if self._fixed_id in others:
             raise StartConflictError(
@@ -157,7 +184,8 @@ class Registration:
     def _unused_id(self, taken: set[int]) -> int:
         """Return the lowest free node id. Prefer the broker's present one, which a restored table may lack."""
         present_id = self._cluster.node_id
-        if present_id >= 0 and present_id not in taken:
+        has_had_an_id = present_id >= 0
+        if has_had_an_id and present_id not in taken:
             return present_id
         node_id = 1
         while node_id in taken:

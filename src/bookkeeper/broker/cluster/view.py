@@ -85,7 +85,7 @@ class Cluster:
         registration = self.registration
         if registration is None or registration.lost.is_set():
             return False
-        holder_of_id = self.brokers.get(self.node_id)
+        holder_of_id = self.brokers.get(self.node_id)  # another broker may have registered under the same id
         return holder_of_id is not None and holder_of_id.path == registration.path
 
     @property
@@ -177,12 +177,12 @@ class Cluster:
 
     async def refresh(self) -> None:
         """Reload the topics and brokers, including all changes before this call. Concurrent callers share the reads."""
-        first_refresh_after_call = self._refreshes_started + 1
+        first_refresh_after_call = self._refreshes_started + 1  # one that is in flight already may miss a change
         async with self._refreshing:
             if self._refreshes_done >= first_refresh_after_call:
-                return
+                return  # another caller has made that refresh while this one waited for the lock
             self._refreshes_started += 1
-            self._just_created.clear()
+            self._just_created.clear()  # this refresh reads them from the store, where they are ready by now
             snapshot = await self._read_snapshot()
             self._refreshes_done = self._refreshes_started
             self._apply(snapshot)
@@ -201,7 +201,8 @@ class Cluster:
         if same_topics and same_brokers and same_epoch:
             return
         for node in self.brokers.values():
-            if snapshot.brokers.get(node.id) != node:
+            has_departed = snapshot.brokers.get(node.id) != node  # also if its id has a new registration
+            if has_departed:
                 self.departed[node.id] = node
         self.topics = topics
         self.names = {topic.id: name for name, topic in topics.items()}
@@ -212,9 +213,13 @@ class Cluster:
     async def _read_snapshot(self) -> _Snapshot:
         """Return the topics together with the assignment epoch that belongs to their leaders, and the brokers.
 
-        These are separate records, which each round reads concurrently. The topics of the previous round are accepted
-        if they were current at some moment since this call, and the epoch was the same before and after that moment.
-        The brokers are then read after that moment too, so they include every leader that still runs.
+        If topics were paired with the epoch of another moment, one leader epoch could be announced with two leaders.
+        But these are separate records, which each round reads concurrently. So each round verifies the result of the
+        previous one, starting with the cached values.
+
+        The previous round's topics are accepted if they were current at some moment since this call, and the epoch was
+        the same before and after that moment. The brokers are then read after that moment too, so they include every
+        leader that still runs.
         """
         topics = self.catalog.topic_list.cached
         epoch = self.leader_epoch.stored
@@ -222,7 +227,8 @@ class Cluster:
         for _ in range(MAX_ATTEMPTS):
             latest = await self._read_round(with_factors=self._has_new_topic(topics))
             epoch_is_unchanged = latest.assignment_epoch == epoch
-            topics_were_current = topics_are_recent or latest.topics is topics
+            topics_are_unchanged = latest.topics is topics  # the topic list returns the same object until it changes
+            topics_were_current = topics_are_recent or topics_are_unchanged
             if epoch_is_unchanged and topics_were_current:
                 return _Snapshot(topics, epoch, latest.brokers)
             topics = latest.topics
@@ -251,8 +257,9 @@ class Cluster:
         """Mark the topics that this broker has just created as ready. `topics` may have been read before they were."""
         ready = {}
         for topic_id in self._just_created:
-            topic = topics.get(self.names.get(topic_id, ""))
-            if topic is None or topic.id != topic_id:
+            name = self.names.get(topic_id, "")
+            topic = topics.get(name)
+            if topic is None or topic.id != topic_id:  # it was deleted, and perhaps created again
                 continue
             is_being_created = topic.state is State.CHANGING and topic.partitions == 0
             if is_being_created:
@@ -266,7 +273,7 @@ class Cluster:
         if self.active:
             self.lost_at = None
         self._on_change()
-        self._changed.set()
+        self._changed.set()  # wakes those that wait now, although the event is cleared at once
         self._changed.clear()
 
     async def until(self, condition: Callable[[], bool]) -> None:
@@ -290,8 +297,9 @@ class Cluster:
         def is_settled(name: str) -> bool:
             topic = self.topics.get(name)
             if topic is None or topic.state is State.DELETING:
-                return True
-            return topic.partitions > 0 and self._has_running_leaders(topic)
+                return True  # there are no leaders to wait for
+            is_created = topic.partitions > 0  # partitions count only once they are ready
+            return is_created and self._has_running_leaders(topic)
 
         await self.refresh()
         with suppress(TimeoutError):
@@ -308,6 +316,7 @@ class Cluster:
         if not all(map(self._knows_leaders_of, created)):
             await self.await_leaders([topic.name for topic in created])
             return
+        # A refresh that is in flight may have read them before they were ready, and must not undo this.
         self._just_created.update(topic.id for topic in created)
         self.topics = self._with_created_ready(self.topics)
         self.notify()
