@@ -129,7 +129,10 @@ class Account:
         return request_delay
 
     def max_fetch_bytes(self, otherwise: int) -> int:
-        """Return a size limit for a Fetch response, so that one on each connection takes a second of the quota."""
+        """Return a size limit for a Fetch response, so that one on each connection takes a second of the quota.
+
+        `otherwise` is the limit without a quota, which the result never exceeds.
+        """
         if self.limiters is None or self.limiters.fetch is None:
             return otherwise
         share = int(self.limiters.fetch.rate / max(self.connections, 1))
@@ -149,6 +152,7 @@ class Accounts:
         self._idle_since: OrderedDict[Client, float] = OrderedDict()
         """The clients without a connection, oldest first."""
         self._limiters: WeakValueDictionary[object, RateLimiter] = WeakValueDictionary()
+        """By kind and quota. A limiter stays here for as long as an account uses it."""
 
     def __len__(self) -> int:
         return len(self._accounts)
@@ -164,6 +168,7 @@ class Accounts:
         return account
 
     def disconnect(self, account: Account) -> None:
+        """Note that a connection has left an account. After the last one, the account is kept for a while as idle."""
         account.connections -= 1
         if account.connections:
             return
@@ -194,16 +199,17 @@ class Accounts:
         if quota is None:
             return None
         if kind == REQUEST_PERCENTAGE:
-            new = RateLimiter(quota.limit / 100, MAX_REQUEST_DEBT_SECONDS)
+            seconds_per_second = quota.limit / 100
+            new_limiter = RateLimiter(seconds_per_second, max_debt_seconds=MAX_REQUEST_DEBT_SECONDS)
         else:
-            new = RateLimiter(quota.limit, math.inf)
-        return self._limiters.setdefault((kind, quota), new)
+            new_limiter = RateLimiter(quota.limit, max_debt_seconds=math.inf)
+        return self._limiters.setdefault((kind, quota), new_limiter)  # an existing one is preferred
 
     async def review(self) -> None:
         """Drop the accounts that have long been idle, and start a new period of `recent_usage` for the others."""
         expired_before = self._now() - IDLE_SECONDS
-        expired = sum(since < expired_before for since in self._idle_since.values())
-        for _ in range(expired):
+        expired_count = sum(since < expired_before for since in self._idle_since.values())
+        for _ in range(expired_count):
             self._drop_oldest_idle()
         async for account in one_by_one(self._accounts.values()):
             account.start_review_period()
@@ -214,4 +220,4 @@ class Accounts:
         top_producers = heapq.nlargest(HEAVIEST_CLIENTS, recent, key=lambda each: recent[each].produced_bytes)
         top_consumers = heapq.nlargest(HEAVIEST_CLIENTS, recent, key=lambda each: recent[each].fetched_bytes)
         top_by_time = heapq.nlargest(HEAVIEST_CLIENTS, recent, key=lambda each: recent[each].request_seconds)
-        return list(dict.fromkeys(top_producers + top_consumers + top_by_time))
+        return list(dict.fromkeys(top_producers + top_consumers + top_by_time))  # without duplicates

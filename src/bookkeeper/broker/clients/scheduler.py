@@ -61,15 +61,19 @@ class Scheduler:
         """When the current client's slice ends."""
 
         self._recent_work: dict[Account, float] = {}
+        """The seconds that each client has worked, of which earlier ones count less."""
         self._heaviest_work = 0.0
+        """The highest value in `_recent_work`."""
         self._work_since_halving = 0.0
         self._last_charged: Account | None = None
         self._shared_until = -math.inf
+        """Until then, more than one client counts as active, and the short slice applies."""
 
         self._light_work = 0.0
         self._heavy_work = 0.0
         """What the light and the other clients have used of this round's slices."""
         self._waiting: dict[Account, dict[_Waiter, None]] = {}
+        """For each client, the ordered set of its waiters."""
         self._has_waiters = asyncio.Event()
 
     # --- timing ---
@@ -89,7 +93,7 @@ class Scheduler:
         """Add finished work to its client's totals, and to the round's."""
         account.request_seconds += seconds
         if account is not self._last_charged:
-            if self._last_charged is not None:
+            if self._last_charged is not None:  # two clients have worked
                 self._shared_until = now + SHARED_SECONDS
             self._last_charged = account
 
@@ -126,7 +130,7 @@ class Scheduler:
 
         With `takes_turns`, it first waits for a turn if necessary, and the functions of `pacing` make it wait again.
         """
-        task_scheduler.set(self if takes_turns else None)
+        task_scheduler.set(self if takes_turns else None)  # for `pacing`, and only in this task's context
         if takes_turns and self._time_left(account, self._now()) <= 0:
             await self._wait_for_turn(account)
         return await self._timed(account, work())
@@ -134,7 +138,7 @@ class Scheduler:
     @types.coroutine
     def _timed(self, account: Account, work: Coroutine[Any, Any, T]) -> Generator[Any, None, T]:
         """Drive a coroutine as `await` would, with `account` as the current client while it is not suspended."""
-        error: BaseException | None = None
+        error: BaseException | None = None  # what to raise inside `work` when it is resumed
         while True:
             previous = self.switch(account)
             try:
@@ -179,14 +183,16 @@ class Scheduler:
         """Run one round after another, for as long as any work waits. Runs until it is cancelled."""
         while True:
             await self._has_waiters.wait()
-            for _ in range(PAUSE_ITERATIONS):
+            for _ in range(PAUSE_ITERATIONS):  # for sockets, timers and confirmations
                 await asyncio.sleep(0)
+
+            # A new round starts with unused slices.
             self._light_work = 0.0
             self._heavy_work = 0.0
             least_served_first = sorted(self._waiting, key=lambda each: self._recent_work.get(each, 0.0))
             for account in least_served_first:
                 await self._serve(account)
-                has_used_up_the_slice = account in self._waiting
+                has_used_up_the_slice = account in self._waiting  # `_serve` leaves waiters only in that case
                 if has_used_up_the_slice:
                     break
             if not self._waiting:

@@ -58,7 +58,7 @@ class Decompressor:
             raise KafkaError(Code.UNSUPPORTED_COMPRESSION_TYPE, f"unknown compression type {codec}")
         if self._buffer is None:
             self._buffer = memoryview(bytearray(self._limit))
-        size = self._limit
+        size = self._limit  # what `output_bytes` counts if the attempt fails
         try:
             size = decompress_into(codec, data, self._buffer)
         except OverflowError:
@@ -83,7 +83,9 @@ def check_batch(
 ) -> None:
     """Check one partition's batch of a Produce request, also against the topic's rules. Raises `KafkaError`.
 
-    This also decompresses the batch, and gives it the form in which consumers get it.
+    This also decompresses the batch, and gives it the form in which consumers get it. `admission` has the topic's
+    rules. `agreed_time` returns the earliest and latest value of the current time on which the cluster's machines
+    agree, or None if that is unknown.
     """
     data = batch.data
     if not kafka_header.is_one_batch(data):
@@ -93,7 +95,8 @@ def check_batch(
         raise _refusal(violation)
     if not kafka_header.has_valid_checksum(data):
         raise KafkaError(Code.CORRUPT_MESSAGE, "the checksum of the batch is wrong")
-    if batch.attributes & CONTROL or not batch.has_valid_numbers():
+    is_control_batch = batch.attributes & CONTROL  # only brokers write those
+    if is_control_batch or not batch.has_valid_numbers():
         raise KafkaError(Code.INVALID_RECORD, "the header of the batch is invalid")
 
     codec = batch.codec
@@ -110,13 +113,15 @@ def check_batch(
     uses_append_time = admission.replaces_times
     time_range = None if uses_append_time else (summary.min_time, summary.max_time)
     totals = _new(BatchSummary, (len(data), summary.largest, time_range, summary.all_keyed))
-    violation = admission.check(totals, (now_ms, now_ms))
+    own_clock = (now_ms, now_ms)  # the earliest and the latest value of the current time
+    violation = admission.check(totals, own_clock)
     if violation:
         _raise_if_confirmed(violation, admission, totals, agreed_time())
     if uses_append_time:
         _set_append_time(batch, now_ms)
 
-    has_flags = batch.attributes != codec
+    # Rebuild the batch only if some consumer cannot decompress it, or if its header must change.
+    has_flags = batch.attributes != codec  # any bit besides the codec's, such as TRANSACTIONAL
     if not is_portable(codec, data):
         _rewrite(batch, compress(codec, batch.records))
     elif uses_append_time or has_flags or batch.max_time != summary.max_time:
@@ -135,10 +140,11 @@ def _framing_error(data: bytes) -> KafkaError:
 
 
 def _raise_if_confirmed(violation: Violation, admission: Admission, batch: BatchSummary, agreed: Clock | None) -> None:
-    """Raise the error for a violation of a topic's rules.
+    """Raise the error for a violation of a topic's rules, unless only this broker's clock has caused it.
 
-    A timestamp is checked again, against the time on which the cluster's machines agree. This broker's own clock may
-    be wrong, and producers drop a refused batch.
+    A timestamp is checked again, against the time on which the cluster's machines have `agreed`. This broker's own
+    clock may be wrong, and producers drop a refused batch. While that time is unknown, they get an error on which they
+    retry.
     """
     if violation.fault is not Fault.TIMESTAMP:
         raise _refusal(violation)
@@ -168,9 +174,9 @@ def _rewrite(batch: ProducedBatch, records: bytes) -> None:
     Consumers never see a transaction, so that flag moves from the header to `transactional_id`.
     """
     if batch.attributes & TRANSACTIONAL:
-        batch.transactional_id = ""
+        batch.transactional_id = ""  # not None, so in a transaction; the request's id is filled in later
     attributes = batch.codec
-    if batch.append_time >= 0:
+    if batch.append_time >= 0:  # it is -1 unless the topic has `LogAppendTime`
         attributes |= LOG_APPEND_TIME
     fields = BatchFields(
         attributes,
@@ -190,9 +196,16 @@ def _rewrite(batch: ProducedBatch, records: bytes) -> None:
 def build_batch(
     records: transcode.RecordsBuilder, offset: int, epoch: int, *, append_time: bool, codec: int = 0
 ) -> bytes:
-    """Return a batch of records that were read from a stream. It is compressed with `codec` if that shrinks it."""
-    attributes = LOG_APPEND_TIME if append_time and records.same_time else 0
-    fields = BatchFields(attributes, records.span - 1, records.base_time, records.max_time, record_count=records.count)
+    """Return a batch of records that were read from a stream. It is compressed with `codec` if that shrinks it.
+
+    `offset` is its base offset, and `epoch` its leader epoch. `append_time` says that the topic has `LogAppendTime`.
+    Codec 0 means no compression.
+    """
+    has_one_append_time = append_time and records.same_time  # the flag gives all records the batch's `max_time`
+    attributes = LOG_APPEND_TIME if has_one_append_time else 0
+    last_offset_delta = records.span - 1  # the span includes missing offsets
+    fields = BatchFields(attributes, last_offset_delta, records.base_time, records.max_time, record_count=records.count)
+    # `records.out` has room for the header, followed by the records.
     if codec:
         compressed = compress(codec, records.out.getvalue()[HEADER_SIZE:])
         if len(compressed) < records.size:

@@ -143,6 +143,7 @@ class Connection(asyncio.Protocol):
         self._bytes_in_flight = 0
         """The size of the requests that have started, and not ended."""
         self._processing = False
+        """Whether `_process` is running. A request that ends at once calls it again, which must then do nothing."""
         self._blocking: asyncio.Task[None] | None = None
         """The task of a request that must end before the next one starts."""
         self._blocking_is_long_poll = False
@@ -155,6 +156,7 @@ class Connection(asyncio.Protocol):
         self._muted_until = -math.inf
 
         self._writable = True
+        """False while the transport's write buffer is full. No request starts meanwhile."""
         self._unsent = 0
         """The bytes of unsent responses that are charged to the `sending` pool."""
         self._unsent_since = 0.0
@@ -163,7 +165,10 @@ class Connection(asyncio.Protocol):
 
         self._opened_at = self._now()
         self._active_at = self._opened_at
+        """When a request last started or ended, a large one began to arrive, or reading was paused or resumed."""
         self._refresh = ForcedRefresh(self._opened_at)
+        """After another broker has failed, this makes a librdkafka producer refresh its metadata: the connection
+        refuses its batches, and is then closed."""
         self._transferred = (0, 0)
         """The bytes received and the bytes unsent at the last check of the deadlines."""
         self._transferred_at = self._opened_at
@@ -183,7 +188,8 @@ class Connection(asyncio.Protocol):
             if self._listener.tls:
                 assert self._service.tls is not None
                 self._transport = TlsTransport(self._transport, self._service.tls.current(), self)
-                return
+                return  # that transport calls this method again after the handshake
+
         self._established = True
         if not self._listener.sasl:
             try:
@@ -208,18 +214,19 @@ class Connection(asyncio.Protocol):
         """Once the client has authenticated, give later requests its user's permissions and account."""
         if self._login.user is not None:
             self._access = Access(self._service.authorizer, self._login.user, self._host)
-            self._client_id = None
+            self._client_id = None  # makes the next request choose its account again
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if exc is not None and not self._established:
+        """Called when the socket has closed. Cancel a long poll, and go on with the requests that have arrived."""
+        if exc is not None and not self._established:  # the TLS handshake has failed
             self._note_rejection("tls", describe(exc))
         self._lost = True
         if self._blocking is not None and self._blocking_is_long_poll:
             self._blocking.cancel()
             self._blocking = None
             if self._pending:
-                self._pending[-1].response = []
-        self.resume_writing()
+                self._pending[-1].response = []  # the long poll, which is the newest request, ends without a response
+        self.resume_writing()  # frees the memory of unsent responses, and lets the buffered requests start
         self._flush()
 
     def _release(self) -> None:
@@ -251,7 +258,10 @@ class Connection(asyncio.Protocol):
             self._transport.abort()
 
     def reset_if_older(self, time: float) -> None:
-        """Reset the connection if it was opened by `time`."""
+        """Close the connection with a TCP reset if it was opened by `time`.
+
+        A normal close would wait behind unacknowledged data.
+        """
         if self._opened_at <= time and not self._lost and self._transport is not None:
             self._closing = True
             self._service.runtime.network.reset(self._transport)
@@ -281,7 +291,8 @@ class Connection(asyncio.Protocol):
         is_sending = unsent > 0
         is_receiving = self._reading and 0 < self._received.size < self._needed
 
-        if not self._established or self._login.user is None:
+        is_authenticated = self._established and self._login.user is not None
+        if not is_authenticated:
             if now - self._opened_at > STALL_SECONDS:
                 self._reject("authentication", "it did not authenticate in time")
         elif is_sending or is_receiving:
@@ -289,10 +300,13 @@ class Connection(asyncio.Protocol):
                 activity = "reading responses" if is_sending else "sending a request"
                 self._reject("stalled", f"it is too slow in {activity}")
         elif not self._pending:
-            idle_ms = (now - max(self._active_at, self._muted_until)) * 1000
+            idle_since = max(self._active_at, self._muted_until)  # a throttled client is not idle
+            idle_ms = (now - idle_since) * 1000
             if idle_ms > self._service.config.connections_max_idle_ms:
                 self.close()
-        if now >= self._refresh.close_at and not self._pending:
+
+        must_force_refresh = now >= self._refresh.close_at
+        if must_force_refresh and not self._pending:
             self.close()
 
     def _is_stalled(self, now: float, is_receiving: bool) -> bool:
@@ -305,7 +319,8 @@ class Connection(asyncio.Protocol):
         if blocks_other_responses and seconds_without_progress > HOLD_SECONDS:
             return True
         blocks_other_requests = is_receiving and self._reserved > 0 and not service.receiving.free
-        return blocks_other_requests and now - self._active_at > HOLD_SECONDS
+        seconds_receiving = now - self._active_at  # progress does not count here, or a trickle would keep the memory
+        return blocks_other_requests and seconds_receiving > HOLD_SECONDS
 
     # --- receiving ---
 
@@ -331,7 +346,7 @@ class Connection(asyncio.Protocol):
         finally:
             self._processing = False
 
-        if self._lost:
+        if self._lost:  # no more bytes will come, so only a request that has arrived whole can still start
             has_request_left = self._received.size > 0 and self._received.size >= self._needed
             if not has_request_left:
                 self.close()
@@ -341,6 +356,7 @@ class Connection(asyncio.Protocol):
                 self._set_reading(should_read)
 
     def _set_reading(self, should_read: bool) -> None:
+        """Resume or pause reading the socket. The time of a pause does not count against the client's deadlines."""
         assert self._transport is not None
         self._reading = should_read
         self._active_at = self._now()
@@ -353,20 +369,22 @@ class Connection(asyncio.Protocol):
         """Reserve memory for the part of a large request that has arrived. Return whether to keep reading."""
         buffered = self._received.size
         if buffered < _SIZE_BYTES + SMALL_REQUEST:
-            return True
-        arrived = min(buffered, self._needed)
+            return True  # this much needs no memory from the pool
+        arrived = min(buffered, self._needed)  # of the next request
         if arrived < _SIZE_BYTES + SMALL_REQUEST:
             return False  # enough small requests are buffered, or the next one may not start yet
 
         service = self._service
         if not self._reserved:
-            self._active_at = self._now()
+            self._active_at = self._now()  # `HOLD_SECONDS` count from here
         service.receiving.take(arrived - self._reserved)
         self._reserved = arrived
         if arrived == self._needed:
-            return False
+            return False  # the request is complete, and must start before more is read
         if service.receiving.free:
             return True
+
+        # The pool is exhausted. If all connections paused, no request would complete and free it. So one reads on.
         if service.overdrawing is None:
             service.overdrawing = self
         if service.overdrawing is self:
@@ -375,12 +393,13 @@ class Connection(asyncio.Protocol):
         return False
 
     def _unreserve(self) -> None:
+        """Return the memory of a large request to the `receiving` pool."""
         service = self._service
         service.receiving.release(self._reserved)
         self._reserved = 0
         if service.overdrawing is self:
             service.overdrawing = None
-            service.receiving.wake()
+            service.receiving.wake()  # even if nothing is free, another connection may now overdraw the pool
 
     # --- starting requests ---
 
@@ -393,7 +412,7 @@ class Connection(asyncio.Protocol):
             for _ in range(REQUESTS_PER_ITERATION):
                 if not self._start_next() or not self._has_complete_request():
                     return
-            self._soon(self._process)
+            self._soon(self._process)  # further requests are buffered, but other connections go first
         finally:
             self._scheduler.switch(previous_account)
 
@@ -401,8 +420,10 @@ class Connection(asyncio.Protocol):
         """Return whether the connection is ready for another request, and that has arrived whole. Sets `_needed`."""
         if self._closing or self._blocking is not None or len(self._pending) >= MAX_IN_FLIGHT:
             return False
-        if self._large_messages or not self._writable or self._unmute_timer is not None:
+        is_throttled = self._unmute_timer is not None
+        if self._large_messages or not self._writable or is_throttled:
             return False
+
         received = self._received
         if self._login.expects_bare_token:
             self._needed = self._bare_token_size()
@@ -411,20 +432,23 @@ class Connection(asyncio.Protocol):
         elif self._needed <= _HEADER.size:  # otherwise the size is known from an earlier call
             size, key, _version, _correlation_id = _HEADER.unpack_from(received.peek(_HEADER.size), received.start)
             self._needed = _SIZE_BYTES + size
-            if not _HEADER.size <= self._needed <= self._unchecked_size:
+            is_ordinary_size = _HEADER.size <= self._needed <= self._unchecked_size
+            if not is_ordinary_size:
                 self._check_size(size, key)
         return received.size >= self._needed
 
     def _check_size(self, size: int, key: int) -> None:
         """Raise `CloseConnection` unless a request of this API may have this size."""
-        if size >> 16 == _TLS_HANDSHAKE and not self._listener.tls:
+        first_two_bytes = size >> 16  # the start of a TLS handshake looks like a huge size
+        if first_two_bytes == _TLS_HANDSHAKE and not self._listener.tls:
             raise CloseConnection(f"it speaks TLS, but listener {self._listener.name} does not")
         limit = self._service.config.socket_request_max_bytes
         if self._login.user is None:
             limit = SMALL_REQUEST
         if key != _PRODUCE:
             limit = min(limit, MAX_OTHER_REQUEST)
-        if not _HEADER.size - _SIZE_BYTES <= size <= limit:
+        smallest = _HEADER.size - _SIZE_BYTES  # the size does not count its own bytes
+        if not smallest <= size <= limit:
             raise CloseConnection(f"a request of {size} bytes is invalid or exceeds the limit of {limit}")
 
     def _start_next(self) -> bool:
@@ -443,9 +467,9 @@ class Connection(asyncio.Protocol):
 
         decoded = self._decoded or self._decode(key, version, data, start + _HEADER.size, start + size)
         if decoded is None:
-            return False
+            return False  # it is large, and a task is decoding it
         api, client_id, body = decoded
-        if self._queries and not _is_offset_query(api, body):
+        if self._queries and not _is_offset_query(api, body):  # only further offset queries may overlap with those
             self._decoded = decoded
             return False
         self._decoded = None
@@ -455,8 +479,9 @@ class Connection(asyncio.Protocol):
         account = self._account_for(client_id)
         pending = _Pending(api, correlation_id, self._now(), account, size)
         self._start(pending, version, client_id, body)
-        is_still_in_use = key == _PRODUCE and self._blocking is not None  # `_finish_produce` releases it
-        if self._reserved and not is_still_in_use:
+        # A large Produce request continues in a task, and keeps its memory until `_finish_produce` releases it.
+        keeps_memory = key == _PRODUCE and self._blocking is not None
+        if self._reserved and not keeps_memory:
             self._unreserve()
         return True
 
@@ -467,7 +492,9 @@ class Connection(asyncio.Protocol):
         pool = self._service.producing
         if pool.free:
             return False
-        may_use_reserve = not self._pending  # so a producer whose partitions are stuck cannot fill it
+        # The pool's reserve is for connections with nothing in flight, so a producer whose partitions are stuck cannot
+        # fill it.
+        may_use_reserve = not self._pending
         if may_use_reserve and pool.free_with_reserve:
             return False
         pool.notify(self._process, may_use_reserve=may_use_reserve)
@@ -490,6 +517,7 @@ class Connection(asyncio.Protocol):
         return account
 
     def _change_account(self, client_id: str) -> None:
+        """Move the connection to the account for this client id, and charge the work from now on to that."""
         accounts = self._service.accounts
         user = self._login.user
         client = Client(UNAUTHENTICATED, self._host) if user is None else Client(user, client_id)
@@ -509,7 +537,7 @@ class Connection(asyncio.Protocol):
             decoder = Decoder(data, start, end, api.flexible, ELEMENTS_AT_ONCE)
             client_id = decoder.client_id()
             return api, client_id, decoder.struct(api.request)
-        except LargeMessage:
+        except LargeMessage:  # it has more than `ELEMENTS_AT_ONCE`, so start again without that limit
             decoder = Decoder(data, start, end, api.flexible)
             client_id = decoder.client_id()
             self._run_incrementally(self._account_for(client_id), partial(self._decode_large, api, client_id, decoder))
@@ -518,6 +546,7 @@ class Connection(asyncio.Protocol):
             raise CloseConnection(f"cannot decode a request: {error}") from None
 
     async def _decode_large(self, api: Api, client_id: str, decoder: Decoder) -> None:
+        """Decode a request's body in steps, and leave it in `_decoded` for `_start_next`. Close if it is malformed."""
         body: Message = {}
         try:
             await run_paced(decoder.steps(api.request, body))
@@ -534,7 +563,7 @@ class Connection(asyncio.Protocol):
                 await work()
             except Exception:
                 log.exception("unexpected error in a large message of %s", self._host)
-                self._pending.clear()
+                self._pending.clear()  # a response that is never encoded would keep the connection from being released
                 self.abort()
             self._large_messages -= 1
             self._process()
@@ -556,6 +585,7 @@ class Connection(asyncio.Protocol):
         self._pending.append(pending)
         self._bytes_in_flight += pending.size
 
+        # True if the client's metadata predates another broker's failure, so that its batches must be refused.
         is_outdated = self._refresh.refuses(api.name, body, pending.started, self._service.failed_over_at)
         fields = (
             body,
@@ -579,7 +609,7 @@ class Connection(asyncio.Protocol):
         if account.limiters is not None:
             self._throttle(pending)  # already now, because further Produce requests would start before the response
         remaining_work = self._service.produce(request, reply)
-        if remaining_work is not None:
+        if remaining_work is not None:  # a large request, whose batches later ones must not overtake
             self._blocking = self._spawn(account, partial(self._finish_produce, remaining_work), name=api.name)
             self._blocking_is_long_poll = False
 
@@ -591,7 +621,7 @@ class Connection(asyncio.Protocol):
         elif api.name.startswith("Sasl"):
             reply(self._authenticate(api, request.body))
         elif self._lost and api.name in _LONG_POLLS:
-            reply(None)
+            reply(None)  # the client has gone, so end the request without a response
         elif _is_offset_query(api, request.body):
             self._queries += 1
             self._spawn(request.account, partial(self._serve_query, api, request, reply), name=api.name)
@@ -602,6 +632,7 @@ class Connection(asyncio.Protocol):
             self._blocking_is_long_poll = api.name in _LONG_POLLS
 
     async def _finish_produce(self, remaining_work: Work) -> None:
+        """Do the rest of a large Produce request. Then free its received bytes, and let the next request start."""
         try:
             await remaining_work()
         except Exception:
@@ -644,7 +675,7 @@ class Connection(asyncio.Protocol):
                 self._apply_login()
         except KafkaError as error:
             self._note_rejection("authentication", str(error))
-            self._closing = True
+            self._closing = True  # the response is still sent
             response |= error.fields()
         return response
 
@@ -660,7 +691,10 @@ class Connection(asyncio.Protocol):
         return size
 
     def _handle_bare_token(self) -> bool:
-        """Respond to a SASL token without a request header. A failure has no error code: it closes the connection."""
+        """Respond to a SASL token without a request header. Return False if it must wait for a turn, or is refused.
+
+        Such a token has no response with an error code, so a failure closes the connection.
+        """
         assert self._transport is not None
         if self._scheduler.must_yield():
             self._wait_for_turn()
@@ -686,8 +720,10 @@ class Connection(asyncio.Protocol):
         now = self._now()
         seconds = pending.account.throttle_seconds(pending.api.name, now)
         muted_until = now + seconds
-        if seconds > 0 and muted_until > self._muted_until and not self._closing:
-            pending.account.throttled_seconds += muted_until - max(self._muted_until, now)
+        extends_muting = seconds > 0 and muted_until > self._muted_until
+        if extends_muting and not self._closing:
+            added_seconds = muted_until - max(self._muted_until, now)
+            pending.account.throttled_seconds += added_seconds
             self._muted_until = muted_until
             if self._unmute_timer is not None:
                 self._unmute_timer.cancel()
@@ -701,17 +737,21 @@ class Connection(asyncio.Protocol):
     # --- responses ---
 
     def _reply(self, pending: _Pending, outcome: Message | CloseConnection | None) -> None:
-        """End a request. Its response leaves after those of the earlier ones."""
+        """End a request with a response, by closing the connection, or with None silently.
+
+        A response leaves after those of the earlier requests.
+        """
         now = self._now()
         self._active_at = now
         self._bytes_in_flight -= pending.size
         stats = self._service.requests[pending.api.name]
-        pending.response = []
+        pending.response = []  # ended, with nothing to send unless `_encode` replaces this
         if isinstance(outcome, CloseConnection):
             stats.fail(now - pending.started)
             self._note_rejection("request", str(outcome))
             self._closing = True
-            while pending in self._pending:  # a later response would be taken for the missing one
+            # Drop this request and all later ones, because the client would take a later response for the missing one.
+            while pending in self._pending:
                 self._pending.pop()
         else:
             stats.ok(now - pending.started)
@@ -720,7 +760,8 @@ class Connection(asyncio.Protocol):
 
         # A group of confirmations ends several Produce requests, whose responses should leave in one write.
         may_end_with_others = len(self._pending) != 1 or self._received.size > 0
-        if pending.api.name != "Produce" or self._closing or not may_end_with_others:
+        should_wait_for_others = pending.api.name == "Produce" and may_end_with_others and not self._closing
+        if not should_wait_for_others:
             self._flush_and_continue()
         elif not self._flush_is_scheduled:
             self._flush_is_scheduled = True
@@ -734,7 +775,7 @@ class Connection(asyncio.Protocol):
         try:
             pending.response = pending.api.encode_response(pending.correlation_id, response)
         except LargeMessage:
-            pending.response = None
+            pending.response = None  # not ready, so later responses wait behind it
             self._run_incrementally(pending.account, partial(self._encode_large, pending, response))
 
     async def _encode_large(self, pending: _Pending, response: Message) -> None:
@@ -765,10 +806,10 @@ class Connection(asyncio.Protocol):
         if pieces:
             transport.writelines(pieces)
             size = sum(map(len, pieces))
-            if not self._writable:
+            if not self._writable:  # they stay in the transport's buffer, and hold memory until `resume_writing`
                 self._unsent += size
                 self._service.sending.take(size)
-            elif size > SMALL_REQUEST:
+            elif size > SMALL_REQUEST:  # a large response has left at once, so the next may be allowed to be larger
                 self._response_limit.note_sent(size, seconds=0.0)
         if is_finished:
             transport.close()
@@ -778,6 +819,7 @@ class Connection(asyncio.Protocol):
         self._unsent_since = self._now()
 
     def resume_writing(self) -> None:
+        """Called when the transport's buffer has drained. Free the responses' memory, and start further requests."""
         self._writable = True
         self._response_limit.note_sent(self._unsent, seconds=self._now() - self._unsent_since)
         self._service.sending.release(self._unsent)

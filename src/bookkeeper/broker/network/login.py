@@ -55,7 +55,7 @@ class Login:
         if self.user is not None or self._exchange is None:
             raise self._unexpected_request()
         response = self._exchange.step(token)
-        self.user = self._exchange.user
+        self.user = self._exchange.user  # None until the exchange is complete
         if self.user is not None:
             self.expects_bare_token = False
         return response

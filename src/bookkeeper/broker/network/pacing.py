@@ -36,7 +36,8 @@ async def paced(call: Callable[[T], R], items: Iterable[T]) -> list[R]:
     results = []
     for count, item in enumerate(items, 1):
         results.append(call(item))
-        if count % ELEMENTS_PER_CHECK:
+        is_check_due = count % ELEMENTS_PER_CHECK == 0
+        if not is_check_due:
             continue
         if scheduler is not None and scheduler.must_yield():
             await scheduler.next_turn()
@@ -61,12 +62,12 @@ async def gather_paced(call: Callable[[T], Awaitable[R]], items: Iterable[T], li
     scheduler = task_scheduler.get()
     account = None if scheduler is None else scheduler.current
 
-    async def call_one(item: T) -> R:
+    async def call_one(item: T) -> R:  # `Scheduler.run` needs a coroutine, and `call` may return any awaitable
         return await call(item)
 
     async def call_in_turn(item: T) -> R:
         await asyncio.sleep(0)
-        if scheduler is None or account is None:
+        if scheduler is None or account is None:  # the caller takes no turns
             return await call(item)
         return await scheduler.run(account, partial(call_one, item))
 

@@ -21,7 +21,10 @@ class ResponseLimit:
         self._highest = max(highest, MIN_BYTES)
 
     def note_sent(self, size: int, seconds: float) -> None:
-        """Adjust the limit after the operating system took so long to accept responses of this size."""
+        """Adjust the limit after the operating system took `seconds` to accept responses of `size` bytes.
+
+        A slow transfer lowers it to what would have left in the target time. A fast and large one doubles it.
+        """
         if seconds > TARGET_SECONDS:
             sent_in_target_time = int(size * TARGET_SECONDS / seconds)
             self.max_bytes = max(min(sent_in_target_time, self.max_bytes), MIN_BYTES)
