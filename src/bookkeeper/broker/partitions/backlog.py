@@ -60,7 +60,9 @@ class BatchCollector:
         self._epoch = read.epoch
         self._keyed = read.keyed
         self._stop = read.stop
+        """No entry that starts at or after this offset may be collected."""
         self._hidden_positions = tuple(self._position_of(bound) for bound in read.visibility.bounds)
+        """The start and the end of each range of aborted records, which the builder leaves out."""
 
         self._finished: list[bytes] = []
         self._finished_bytes = 0
@@ -71,6 +73,7 @@ class BatchCollector:
         self._base_offset = read.offset
         """The first offset of the batch that is being built."""
         self._codec = 0
+        """The compression for that batch, or 0 for none."""
         self._buffer = BytesWriter()
         self._builder_is_stale = False
         """Whether the builder, which is then empty, was made for an earlier offset."""
@@ -81,6 +84,7 @@ class BatchCollector:
         return offset - self._segment.sequence_id + 1
 
     def _new_builder(self) -> RecordsBuilder:
+        """Return an empty builder for the batch that starts at `_base_offset`. It reuses the buffer of the last one."""
         self._builder_is_stale = False
         position = self._position_of(self._base_offset)
         is_compacted = self._segment.survivors is not None
@@ -106,8 +110,10 @@ class BatchCollector:
         return min(self._stored_bytes / self._decompressed_bytes, 1.0)
 
     def add(self, read: SegmentRead) -> int:
-        """Collect the records of a read, up to the size limit. Return the number of entries that were added
-        completely. Raises `CorruptEntryError`."""
+        """Collect the records of a read, up to the size limit. Return the number of entries that were added completely.
+
+        A read has either `entries` from a ledger, or `offloaded` ones from a file. Raises `CorruptEntryError`.
+        """
         for count, entry in enumerate(read.entries):
             try:
                 self._add_entry(entry)
@@ -128,12 +134,13 @@ class BatchCollector:
         """Collect the records of one ledger entry, in the cheapest way that its format allows."""
         segment = self._segment
         data = memoryview(entry.frame)[entry.start : entry.end]
-        if segment.holds_batches and holds_batch(data) and self._add_whole(data):
+        is_producer_batch = segment.holds_batches and holds_batch(data)
+        if is_producer_batch and self._add_whole(data):
             return
 
         records: bytes | memoryview = data
         codec = 0
-        if segment.enveloped:
+        if segment.enveloped:  # its entries start with a header, and may be compressed
             records = open_entry(data)
             codec = producer_codec(data)
         self._stored_bytes += len(data)
@@ -151,7 +158,7 @@ class BatchCollector:
         is_compacted = segment.survivors is not None
         if is_compacted and self._options.append_time:
             self._add_original_entries(entry, codec)
-        elif has_record_sets(buffer, start, end):
+        elif has_record_sets(buffer, start, end):  # records that nest others, which the builder cannot unpack
             self._add_decoded(decode_stored(segment, entry.copy()).users())
         else:
             self._add_encoded(buffer, start, end, codec)
@@ -166,7 +173,10 @@ class BatchCollector:
             self._add_encoded(encoded, 0, len(encoded), codec)
 
     def _add_whole(self, entry: memoryview) -> bool:
-        """Serve a producer's batch as it is stored, or note that it does not fit. Return False to rebuild it."""
+        """Try to serve a producer's batch as it is stored. Return False if the caller must rebuild it from its records.
+
+        True means that the entry needs nothing more: the batch was added, or it was left out and `full` is set.
+        """
         stored = open_unconverted(entry)
         batch_start, records_before, record_count = locate(stored)
         batch = memoryview(stored)[batch_start:]
@@ -175,9 +185,11 @@ class BatchCollector:
 
         codec = producer_codec(entry)
         knows_codec = self._options.zstd or codec != ZSTD
+        # A stream without keys serves its records in another form, and some clients cannot decompress every LZ4 frame.
         is_readable = self._keyed and knows_codec and is_portable(codec, batch)
         if not is_readable:
             return False
+        # The consumer must not get records before its offset, nor aborted ones.
         is_wanted_whole = first_offset == self.offset and not self.visibility.hidden(first_offset, end_offset)
         if not is_wanted_whole:
             return False
@@ -187,13 +199,14 @@ class BatchCollector:
         if first_offset >= self._stop:
             self.full = True
             return True
-        if not fits and self._is_first and not collected:
+        response_is_empty = self._is_first and not collected
+        if not fits and response_is_empty:
             return False  # the response needs some records, so cut the batch to the limit
         if not fits:
             self.full = True
             return True
 
-        if self._builder.span:
+        if self._builder.span:  # a batch is being built, and comes before this one
             self.finish()
         self._finished.append(with_offset(batch, first_offset, self._epoch))
         self._finished_bytes += len(batch)
@@ -217,11 +230,15 @@ class BatchCollector:
         options = self._options
         room = options.max_bytes - self._finished_bytes - HEADER_SIZE
         fits = builder.size + end - start <= room
-        if self.offset >= self._stop or (not fits and self.size):
+        if self.offset >= self._stop:
+            self.full = True
+            return
+        if not fits and self.size:  # with nothing collected yet, a part of the entry is added instead
             self.full = True
             return
 
-        self.full = not builder.add(buffer, start, end, room)
+        added_all = builder.add(buffer, start, end, room)
+        self.full = not added_all
         knows_codec = options.zstd or codec != ZSTD
         if codec and knows_codec:
             self._codec = codec
@@ -244,7 +261,7 @@ class BatchCollector:
             self._finished.append(batch)
             self._finished_bytes += HEADER_SIZE + builder.size
             self.records_end = self._base_offset + builder.record_span
-        if builder.span:
+        if builder.span:  # the offsets that it has passed, which may all be missing or hidden ones
             self._base_offset = self.offset
             self._codec = 0
             self._builder = self._new_builder()

@@ -67,9 +67,9 @@ class BatchReader:
         record follows `offset`; see `cover_gap`.
         """
         found: list[bytes] = []
-        room = options.max_bytes
-        step_bytes = options.max_bytes
-        records_end = offset
+        room = options.max_bytes  # what the result may still add, after compression
+        step_bytes = options.max_bytes  # the limit of the next step, before compression
+        records_end = offset  # after the last record found, whereas `offset` also passes missing ones
         is_at_end = False
         deadline = self._now() + FILL_SECONDS
         while True:
@@ -80,18 +80,19 @@ class BatchReader:
                     raise
                 break  # the next read reports it
             if found and step.batches and step.size > room:
-                break
+                break  # it compressed less than expected, so drop it
             found += step.batches
             room -= step.size
             offset = step.next_offset
             records_end = max(records_end, step.records_end)
 
-            is_at_end = offset >= (self._log.end if options.stable is None else options.stable)
+            readable_end = self._log.end if options.stable is None else options.stable
+            is_at_end = offset >= readable_end
             if is_at_end:
                 break
             step_bytes = min(int(room * _expected_compression(step)), options.max_bytes)
-            has_room = step_bytes >= options.max_bytes // 2 and self._now() < deadline
-            if found and not await self._is_worth_another_step(step, has_room):
+            has_room_and_time = step_bytes >= options.max_bytes // 2 and self._now() < deadline
+            if found and not await self._is_worth_another_step(step, has_room_and_time):
                 break
             await asyncio.sleep(0)  # there may be thousands of segments without records
 
@@ -111,11 +112,13 @@ class BatchReader:
             collector = BatchCollector(read, options, is_first=is_first)
             used_entries = collector.add(read)
             next_offset = collector.offset
-        finally:
+        finally:  # the reader keeps the unused entries for the read that continues at `next_offset`
             await self._reader.finish(read, used_entries=used_entries, next_offset=next_offset)
 
         if read.entry_count:
             self._stored_share = collector.stored_share
+
+        # Read ahead for a consumer that reads sequentially, if it will want the segment's next entries.
         next_is_aborted = not read.visibility.shows(next_offset)  # the next read skips those, however many they are
         is_at_segment_end = read.segment.completed and next_offset >= end_offset(read.segment)
         has_read_ahead = read.is_sequential and not next_is_aborted and not is_at_segment_end
@@ -133,18 +136,20 @@ class BatchReader:
             has_read_ahead=has_read_ahead,
         )
 
-    async def _is_worth_another_step(self, step: _Step, has_room: bool) -> bool:
-        """Return whether a response that has records should be filled further."""
+    async def _is_worth_another_step(self, step: _Step, has_room_and_time: bool) -> bool:
+        """Return whether a response that has records should be filled further, after this step."""
         if step.is_full and not step.batches:
-            return False
-        if has_room and _expected_compression(step) > 1:
-            return True
-        if has_room and step.has_read_ahead and not step.is_full:
-            return True
+            return False  # not even one more entry fits
+        if has_room_and_time and _expected_compression(step) > 1:
+            return True  # the step was limited by its size before compression
+        if has_room_and_time and step.has_read_ahead and not step.is_full:
+            return True  # the next entries are on their way already
+
+        # Otherwise continue only if the step has ended with its segment, and a completed one follows.
         next_segment = await self._log.completed_segment_at(step.next_offset)
         if next_segment is None:
             return False
-        return has_room or not next_segment.stored_records  # one without records needs no room
+        return has_room_and_time or not next_segment.stored_records  # one without records needs no room
 
     async def _end_with_marker(self, batches: list[bytes], *, records_end: int, log_end: int, room: int) -> Batches:
         """Add a commit marker at the last of the missing offsets that end the log.
@@ -160,8 +165,9 @@ class BatchReader:
     async def cover_gap(self, offset: int, end: int) -> bytes:
         """Return a batch that moves a consumer from `offset` to `end`, over the missing records that end the log.
 
-        It holds a marker before `offset`, which clients skip as they do in any batch that starts too early. A batch
-        without records makes kafka-go continue at offset 1, so it serves only at offset 0.
+        A batch without records would make kafka-go continue at offset 1. So this one holds a commit marker at `offset -
+        1`, which clients skip like any record before the offset that they asked for. Only at offset 0 is the batch
+        empty, since no offset precedes that.
         """
         epoch = await self._log.epoch_at(end - 1)
         if offset == 0:

@@ -26,55 +26,63 @@ async def delete_records(partition: Partition, requested: int) -> int:
         requested = end
     if not 0 <= requested <= end:
         raise KafkaError(Code.OFFSET_OUT_OF_RANGE)
-    await partition.stable.update()
+    await partition.stable.update()  # so that transactions that ended before this request count as ended
     offset = min(requested, partition.stable.offset)
 
-    records = partition.log
-    truncation = records.stream.truncation()
-    await records.refresh()
-    if offset > records.start:
+    partition_log = partition.log
+    truncation = partition_log.stream.truncation()
+    await partition_log.refresh()
+
+    # First hide the records, by advancing the start of the log.
+    if offset > partition_log.start:
         await _complete_segment_with(partition, offset)
-        new_start = max(offset, records.start)  # retention may have advanced it meanwhile
-        position = await records.position_at(new_start)
-        await _check_subscribers(records, position)
-        await truncation.truncate(position, offset=new_start, frees=True)
-    if offset >= records.start:  # also for a repeated request, whose first attempt may have ended here
+        new_start = max(offset, partition_log.start)  # retention may have advanced it meanwhile
+        position = await partition_log.position_at(new_start)
+        await _check_subscribers(partition_log, position)
+        await truncation.truncate(position, offset=new_start, frees=True)  # `frees` announces the next step
+
+    # Then delete the hidden segments. A repeated request does so too, because its first attempt may have ended here.
+    if offset >= partition_log.start:
         await truncation.free()
-        await records.refresh()
-        _log_space_in_use(records)
-    return records.start
+        await partition_log.refresh()
+        _log_space_in_use(partition_log)
+    return partition_log.start
 
 
 async def _complete_segment_with(partition: Partition, offset: int) -> None:
-    """Roll the open segment if it has records before an offset, because only completed ones can be truncated."""
-    records = partition.log
-    if _is_in_open_segment(records, offset) and partition.appender is not None:
+    """Roll the open segment if it has records before an offset, because only completed ones can be truncated.
+
+    Only the segment's writer can do that. Raises `KafkaError` if that is not this broker.
+    """
+    partition_log = partition.log
+    if _is_in_open_segment(partition_log, offset) and partition.appender is not None:
         await partition.appender.writer.roll()
-        await records.refresh()
-    if _is_in_open_segment(records, offset):
-        log.warning("cannot delete records of %s: they are in another writer's open segment", records.name)
+        await partition_log.refresh()
+    if _is_in_open_segment(partition_log, offset):
+        log.warning("cannot delete records of %s: they are in another writer's open segment", partition_log.name)
         raise KafkaError(Code.POLICY_VIOLATION)
 
 
-def _is_in_open_segment(records: PartitionLog, offset: int) -> bool:
-    newest = records.segments[-1]
+def _is_in_open_segment(partition_log: PartitionLog, offset: int) -> bool:
+    """Return whether the record before an offset is in an open segment, whose `sequence_id` is its first offset."""
+    newest = partition_log.segments[-1]
     return not newest.completed and offset > newest.sequence_id
 
 
-async def _check_subscribers(records: PartitionLog, position: DLSN) -> None:
+async def _check_subscribers(partition_log: PartitionLog, position: DLSN) -> None:
     """Raise `KafkaError` if a subscriber of the stream has not read all records before a position."""
-    lagging = await records.stream.overtaken(position)
+    lagging = await partition_log.stream.overtaken(position)
     if lagging:
         text = "cannot delete records of %s that are unread by %s; use `bookkeeper stream truncate --force`"
-        log.warning(text, records.name, ", ".join(lagging))
+        log.warning(text, partition_log.name, ", ".join(lagging))
         raise KafkaError(Code.POLICY_VIOLATION)
 
 
-def _log_space_in_use(records: PartitionLog) -> None:
+def _log_space_in_use(partition_log: PartitionLog) -> None:
     """Tell the operator if deleted records share a segment with retained ones, so that their space is not freed."""
-    if not records.segments:
+    if not partition_log.segments:
         return
-    oldest = records.segments[0]
+    oldest = partition_log.segments[0]
     if oldest.truncation is Truncation.PARTLY:
         text = "%s: the deleted records of segment %d keep their space until all below offset %d are deleted"
-        log.info(text, records.name, oldest.number, end_offset(oldest))
+        log.info(text, partition_log.name, oldest.number, end_offset(oldest))

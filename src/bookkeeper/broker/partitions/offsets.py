@@ -1,6 +1,9 @@
 """Queries for the offsets and the size of a partition (spec broker §3.2, §3.3).
 
 They raise `KafkaError` if the partition is not ready, and the errors of reading its stream.
+
+A partition has an `appender` while this broker holds its stream's writer. Otherwise another client may be appending,
+and the end of the log that this broker knows may be outdated.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from .partition import Partition
 class TimedOffset(NamedTuple):
     offset: int
     timestamp: int = -1
+    """That of the record at the offset, or -1 if the query was not for a record."""
 
 
 async def high_watermark(partition: Partition) -> int:
@@ -29,15 +33,16 @@ async def is_out_of_range(partition: Partition, offset: int) -> bool:
     if partition.appender is not None:
         await partition.appender.writer.confirm_ownership()  # or another leader may have appended records
         return offset > partition.log.end
-    if not partition.end_is_known:
+    if not partition.end_is_known:  # the log is still being loaded or recovered
         return False
+    # Another writer may have acknowledged records beyond the last add confirmed, so those count too.
     return await partition.log.is_beyond_unconfirmed_records(offset)
 
 
 async def highest_position(partition: Partition) -> int:
     """Return an offset that no consumer has passed. Consumers go back to it after a change of leader."""
     await high_watermark(partition)  # brings the log up to date
-    if partition.appender is None:
+    if partition.appender is None:  # an earlier leader may have served records beyond the last add confirmed
         return await partition.log.end_with_unconfirmed_records()
     await partition.appender.writer.confirm_ownership()  # or another leader may have appended records
     return partition.log.end
@@ -58,7 +63,10 @@ async def first_with_highest_time(partition: Partition) -> TimedOffset | None:
 
 
 async def _make_records_searchable(partition: Partition) -> int:
-    """Make all acknowledged records visible to stream readers. Return the writer's last txid, or 0 without a writer."""
+    """Make all acknowledged records visible to stream readers. Return the writer's last txid, or 0 without a writer.
+
+    A stream stores a record's time as its *txid*, and is searched by that.
+    """
     await partition.ready()
     flushed_txid = 0
     if partition.appender is not None:
@@ -70,7 +78,8 @@ async def _make_records_searchable(partition: Partition) -> int:
 async def stored_size(partition: Partition) -> int:
     """Return the partition's bytes before replication. An open segment counts only if this broker is writing it."""
     await partition.ready()
+    # The number and size of the segment that this broker writes. Both are 0 until it has stored a batch.
     written_segment, written_size = (0, 0) if partition.appender is None else partition.appender.written
     completed = await partition.log.completed_size()
-    is_still_open = written_segment > completed.newest_segment
+    is_still_open = written_segment > completed.newest_segment  # otherwise `completed` includes it
     return completed.size + written_size if is_still_open else completed.size

@@ -54,6 +54,7 @@ class Partition:
         self.log = PartitionLog(shared.namespace.context, name, shared.cluster.leader_epoch, repeat, self.changed)
         self.reader = BatchReader(shared, self.log)
         self.stable = StableOffset(self.log, shared.notices, now, self.changed)
+        """Tracks the last stable offset, once the partition may have transactions."""
         self.cache_key = object()
         """Identifies this partition in the tail cache, which must not keep it alive."""
 
@@ -69,6 +70,7 @@ class Partition:
         self.opened_at = now()
         self.used_at = self.opened_at
         self.write_failed_at = -math.inf
+        """When the writer last failed or could not be opened, or minus infinity if no failure counts."""
         self.writes = Outage(now)
         self.reads = Outage(now)
         self._recovery = Outage(now)
@@ -77,7 +79,8 @@ class Partition:
         self._next_miss_report = self.opened_at
 
         self.tasks = TaskScope(shared.runtime, f"partition {name}")
-        self.tasks.spawn(repeat(f"reading the segments of {name}", self._follow_segments, 0.1), name="follow")
+        following = repeat(f"reading the segments of {name}", self._follow_segments, interval=0.1)
+        self.tasks.spawn(following, name="follow")
 
     async def _follow_segments(self) -> None:
         try:
@@ -92,6 +95,7 @@ class Partition:
         self.changed()
 
     async def close(self) -> None:
+        """End the tasks of a stopped partition, including the one that holds its writer, and close its readers."""
         assert self.stopped is not None
         await self.tasks.close()
         self.stable.close()
@@ -109,6 +113,8 @@ class Partition:
 
     def changed(self) -> None:
         """React to a change of the log, the last stable offset or the writer, and wake the requests that wait."""
+        # The offsets of lost records are used again, so what is cached for them is wrong. Retire the partition, and let
+        # the next request open it again.
         if self.log.lost_records and self.stopped is None:
             log.warning(
                 "%s has lost records below offset %d, and their offsets are used again: reset the consumer groups that "
@@ -127,12 +133,12 @@ class Partition:
 
         if self.stable.in_use:
             self.stable.log_changed()
-        elif self.log.transactional:
+        elif self.log.transactional:  # the first sign that the log may have transactions
             self.track_transactions()
 
         callbacks = self.on_next_change
         if callbacks:
-            self.on_next_change = {}
+            self.on_next_change = {}  # first, because a callback may register again
             for callback in callbacks:
                 callback()
 
@@ -146,6 +152,7 @@ class Partition:
     @property
     def end_is_known(self) -> bool:
         """Whether the partition's high watermark includes every record that a broker has acknowledged."""
+        # Another broker's open segment may have acknowledged records that only its recovery reveals.
         return self.log.loaded and (self.appender is not None or not self.log.has_open_broker_segment)
 
     def is_readable(self, *, read_committed: bool) -> bool:
@@ -194,7 +201,7 @@ class Partition:
     def report_missed(self, offset: int) -> None:
         """Log a fetch of deleted records, at most once a minute."""
         now = self._shared.runtime.now()
-        if offset < 0 or now < self._next_miss_report:
+        if offset < 0 or now < self._next_miss_report:  # a negative offset never had a record
             return
         self._next_miss_report = now + MISS_REPORT_SECONDS
         text = "a consumer of %s has missed offsets %d to %d, which were deleted; check the retention"
@@ -210,16 +217,22 @@ class Partition:
             self.tasks.spawn(following, name="transactions")
 
     async def hide(self, key: TransactionKey) -> Span:
-        """Add an aborted transaction's records to the index of aborted ones. Raises `BookKeeperError`."""
+        """Add an aborted transaction's records to the index of aborted ones. Raises `BookKeeperError`.
+
+        This first makes sure that no batch of the transaction is still on its way into the log, which the index would
+        miss.
+        """
         await self.ready()
         appender = self.appender
         if appender is None:
+            # `hide_unattended` fences any broker that may still write such a batch, which only the leader should do.
             await self._shared.cluster.confirm(self.topic, self.index)
-            return await hide_unattended(self.log.stream, key, 1.0)
-        await appender.durable()
+            return await hide_unattended(self.log.stream, key, lock_seconds=1.0)
+        await appender.durable()  # waits until all batches so far are stored
         if appender is not self.appender:
             raise KafkaError(Code.NOT_LEADER_OR_FOLLOWER, "the partition's writer has changed")
-        return await self.stable.hide(key, appender.extents.stamps(key))
+        written_ranges = appender.extents.stamps(key)  # the transaction's records that this writer has stored
+        return await self.stable.hide(key, written_ranges)
 
     async def producers(self) -> list[tuple[int, int, int, int]]:
         """Return each known producer's id, epoch, last sequence number and time of last use."""
@@ -234,7 +247,11 @@ class Partition:
         return await load_producers(self.log, now_ms, self._highest_forgotten_id)
 
     async def _highest_forgotten_id(self, state_was_deleted: bool) -> int:
-        """Return the highest producer id whose sequence numbers this partition may have lost, or -1 if it lost none."""
+        """Return the highest producer id whose sequence numbers this partition may have lost, or -1 if it lost none.
+
+        This is asked if the log has no producer state. That state may have been deleted with old segments, or with an
+        earlier stream of the same name. Any producer so far may then have written here.
+        """
         if state_was_deleted or await self.log.stream.name_was_used():
             return await self._shared.producer_ids.highest()
         return -1

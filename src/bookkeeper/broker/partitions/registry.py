@@ -39,6 +39,7 @@ class Partitions:
         self._runtime = shared.runtime
         self._tasks = TaskScope(self._runtime, "partitions")
         self._closing: dict[asyncio.Task[None], None] = {}
+        """The tasks that close retired partitions."""
         self._cold_writes: Counter[str] = Counter()
         """By topic id: the partitions whose first batch had to wait for a writer, since the last prefetch."""
 
@@ -55,7 +56,11 @@ class Partitions:
             await self._shared.archives.close_idle()
 
     def get(self, name: str, index: int, leader_epoch: int = -1) -> Partition:
-        """Return a partition that this broker leads. `leader_epoch` is the client's. Raises `KafkaError`."""
+        """Return a partition that this broker leads, and open it if necessary. Raises `KafkaError`.
+
+        `leader_epoch` is the one that the client knows, or -1 for none. It must be neither newer than this broker's,
+        nor from before a metadata restore.
+        """
         partition = self.open.get((name, index))
         if partition is None:
             partition = self._open(name, index)
@@ -88,9 +93,9 @@ class Partitions:
 
     def _count_cold_write(self, topic: Topic) -> None:
         """Note that a partition's first batch must wait for a writer. After several, open the topic's other writers."""
-        is_forced = self._runtime.buggify("broker: prefetch", 0.2)
+        is_forced = self._runtime.buggify("broker: prefetch", 0.2)  # true only in simulations, to test the prefetch
         self._cold_writes[topic.id] += PREFETCH_AFTER if is_forced else 1
-        if self._cold_writes[topic.id] == PREFETCH_AFTER:
+        if self._cold_writes[topic.id] == PREFETCH_AFTER:  # a higher count starts no second prefetch
             self._tasks.spawn(self._prefetch_writers(topic), name=f"prefetch {topic.name}")
 
     async def _prefetch_writers(self, topic: Topic) -> None:
@@ -121,6 +126,7 @@ class Partitions:
         topic_ids = {topic.id for topic in cluster.topics.values()}
         for deleted_id in self._cold_writes.keys() - topic_ids:
             del self._cold_writes[deleted_id]
+
         for partition, writer in list(self._writers.items()):
             if cluster.leads(partition.topic, partition.index):
                 writer.set_topic(cluster.topics[partition.topic.name])

@@ -48,7 +48,7 @@ class WaitingBatches:
                 done(self._refusal())
                 return False
             self._budget.take(batch.size)
-        elif self._timer is None:
+        elif self._timer is None:  # the wait starts with this batch
             self._timer = self._runtime.call_later(BLOCKED_SECONDS, self._block)
         self.queue.append(WaitingBatch(batch, done))
         self._size += batch.size
@@ -86,8 +86,8 @@ class WaitingBatches:
             excess.appendleft(newest)
         self._is_blocked = True
         self._budget.take(self._size)
-        for each in excess:
-            each.done(self._refusal())
+        for refused in excess:  # last, because a connection may add further batches in response
+            refused.done(self._refusal())
 
     def _cancel_timer(self) -> None:
         if self._timer is not None:

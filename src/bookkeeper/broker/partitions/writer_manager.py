@@ -54,6 +54,7 @@ class WriterManager:
         self._waiting = WaitingBatches(shared.runtime, partition.log.name, shared.blocked_batches)
         self._batches_arrived = asyncio.Event()
         self._reconfigured = asyncio.Event()
+        """Set when a change of the topic is complete, so that the writer's policy must be read again."""
         self._is_opening_early = False
         """Whether a writer is wanted although no batch waits for it."""
         self._has_tried_writer = False
@@ -67,12 +68,12 @@ class WriterManager:
         """Store a batch, and call `done` exactly once. Batches are stored in the order of the calls."""
         appender = self._partition.appender
         if appender is None or self._waiting.queue or not appender.writer.is_owner:
-            self._wait(batch, done)
+            self._wait(batch, done)  # for a writer that owns the stream, or behind earlier batches
             return
         if batch.transactional_id is not None:
             self._wait(batch, done)  # for the state of its transaction
             return
-        refusal = appender.refusal(batch)
+        refusal = appender.refusal(batch)  # an error if the batch does not fit the stream's codec or schema
         if refusal is None:
             appender.append(batch, done)
         elif self._shared.runtime.now() < self._settings_valid_until:
@@ -81,6 +82,7 @@ class WriterManager:
             self._wait(batch, done)  # for the stream's settings, which may have changed
 
     def _wait(self, batch: ProducedBatch, done: Outcome) -> None:
+        """Queue a batch, and wake the task that opens a writer and appends it. A blocked partition may refuse it."""
         is_queued = self._waiting.add(batch, done)
         if not is_queued:
             self._is_opening_early = True  # for the batch's retry, which would be refused again without a writer
@@ -96,7 +98,8 @@ class WriterManager:
         old = partition.topic
         has_changed = topic.configs != old.configs or min_quorums(topic) != min_quorums(old)
         was_changing = old.state is not TopicState.READY
-        if topic.state is TopicState.READY and (was_changing or has_changed):
+        is_ready = topic.state is TopicState.READY  # otherwise a change is still being applied to its streams
+        if is_ready and (was_changing or has_changed):
             self._reconfigured.set()
         partition.set_topic(topic)
         if partition.appender is not None:
@@ -105,15 +108,16 @@ class WriterManager:
     async def open_early(self) -> None:
         """Open the stream's writer before a producer needs it, unless a non-Kafka client wrote the last segment."""
         partition = self._partition
-        with suppress(KafkaError):
+        with suppress(KafkaError):  # this only saves time, and the first batch asks for a writer again
             await partition.ready()
             segments = self._log.ledger_segments
+            # Only brokers set this flag. Any other writer would lose its lock for a batch that may never come.
             has_native_writer = bool(segments) and not segments[-1].status & PRODUCER_STATE
             if partition.appender is not None or has_native_writer:
                 return
             self._is_opening_early = True
             partition.writer_wanted.set()
-            await partition.until(lambda: not self._is_opening_early)
+            await partition.until(lambda: not self._is_opening_early)  # the writer is open, or has failed to open
 
     # --- the life of one writer ---
 
@@ -127,12 +131,13 @@ class WriterManager:
         try:
             writer = await self._open_writer()
             appender = await self._start_appending(writer)
-            await self._serve(appender)
+            await self._keep_writer(appender)
         except Exception as error:
             self._partition.write_failed_at = self._shared.runtime.now()
             self._waiting.refuse_all(kafka_error(error, Code.NOT_ENOUGH_REPLICAS))
-            if not isinstance(error, KafkaError | StreamNotFoundError):
-                raise
+            is_expected = isinstance(error, KafkaError | StreamNotFoundError)  # as after a move or a deletion
+            if not is_expected:
+                raise  # to `repeat`, which logs it and backs off
         finally:
             await self._release(writer)
 
@@ -152,13 +157,20 @@ class WriterManager:
         return bool(self._waiting.queue) or self._is_opening_early
 
     async def _open_writer(self) -> PartitionWriter:
-        """Lock and recover the stream. A broker does that for a limited number of partitions at a time."""
+        """Lock and recover the stream, and return its writer.
+
+        A broker does that for a limited number of partitions at a time, each of which holds a *turn*. A partition gives
+        up its turn while it queues for another client's lock.
+        """
         partition = self._partition
         turn = Turn(self._shared.turns.opening)
 
         async def confirm_leadership() -> None:
-            """A deposed broker must not make the leader give up the lock, and the topic may be created again."""
-            await turn.take()
+            """Raise `KafkaError` unless this broker still leads the partition. Runs before locking and recovering.
+
+            A deposed broker must not make the leader give up the lock, nor write to a topic that was created again.
+            """
+            await turn.take()  # again, if it was given up
             await self._shared.cluster.confirm(partition.topic, partition.index)
 
         try:
@@ -173,13 +185,15 @@ class WriterManager:
     async def _start_appending(self, writer: PartitionWriter) -> Appender:
         """Load the end of the log and the producers' state as the new writer has recovered them, and start using it."""
         partition = self._partition
-        recovered = await writer.recovered()
+        recovered = await writer.recovered()  # the newest segments after the recovery, or none if they are unknown
         await self._log.refresh(recovered)
         now = await writer.clock.bounds()
         producers = await partition.stored_producers(now.latest)
+        # What was just read must not come from a later writer. If in doubt, check in the metadata store that there
+        # has been none. That raises otherwise.
         log_matches_writer = bool(recovered) and self._log.ledger_segments[-1:] == recovered[-1:]
         if not (log_matches_writer and writer.is_owner):
-            await writer.confirm_ownership()  # so the segments just read are those that the writer recovered
+            await writer.confirm_ownership()
 
         writer.allow_batches(self._shared.cluster.stores_batches(partition.topic))
         appender = Appender(self._shared, writer, self._log, partition.stable, producers, partition.cache_key)
@@ -189,20 +203,35 @@ class WriterManager:
         partition.stable.set_writing(True)
         self._is_opening_early = False
 
-        has_transactions = any(each.batch.transactional_id is not None for each in self._waiting.queue)
+        # Batches in transactions need a metadata read first. If there are any, `_admit_waiting` takes the whole queue.
+        has_transactions = any(waiting.batch.transactional_id is not None for waiting in self._waiting.queue)
         if not has_transactions:
             self._append_waiting(appender, len(self._waiting.queue), transactions={})
         partition.changed()
         return appender
 
-    async def _serve(self, appender: Appender) -> None:
-        """Keep a writer until it fails, another client wants its lock, or it must be reopened with new settings."""
+    async def _keep_writer(self, appender: Appender) -> None:
+        """Do an open writer's background work, and return when that writer must be closed."""
         writer = appender.writer
-        await first_completed([*writer.reasons_to_close(), self._follow_policy(writer), self._admit_waiting(appender)])
-        if not writer.is_owner:
+        await first_completed(
+            [
+                *writer.reasons_to_close(),  # these end if another client wants the lock, or it is lost or in doubt
+                self._follow_policy(writer),  # ends if the topic needs other quorums
+                self._admit_waiting(appender),  # ends if a waiting batch needs a new writer
+            ]
+        )
+        self._record_health(appender)
+
+    def _record_health(self, appender: Appender) -> None:
+        """Note how a writer has ended, for the metric of unwritable partitions.
+
+        A writer that no longer owns the stream has failed. One that still does, and has stored a batch, shows that any
+        earlier failure is over.
+        """
+        if not appender.writer.is_owner:
             self._partition.write_failed_at = self._shared.runtime.now()
         elif appender.has_stored_a_batch:
-            self._partition.write_failed_at = -math.inf
+            self._partition.write_failed_at = -math.inf  # as if no write had ever failed
 
     async def _release(self, writer: PartitionWriter | None) -> None:
         """Close the writer, if one was opened, and ask for the next one if batches are waiting."""
@@ -231,7 +260,8 @@ class WriterManager:
         that is needed all the same, because the quorums have changed.
         """
         partition = self._partition
-        if not partition.topic.configs:  # the writer's own policy serves until then, which spares a takeover the read
+        # Without topic configs, the policy with which the writer was opened is right. That spares a takeover one read.
+        if not partition.topic.configs:
             await self._until_policy_is_due()
         while True:
             self._reconfigured.clear()
@@ -243,6 +273,7 @@ class WriterManager:
             await self._until_policy_is_due()
 
     async def _until_policy_is_due(self) -> None:
+        """Wait until the topic is reconfigured, or for `POLICY_SECONDS`."""
         with suppress(TimeoutError):
             async with asyncio.timeout(POLICY_SECONDS):
                 await self._reconfigured.wait()
@@ -258,15 +289,16 @@ class WriterManager:
         while True:
             await self._batches_arrived.wait()
             self._batches_arrived.clear()
-            batches = [each.batch for each in self._waiting.queue]
+            # The reads below hold only for batches that arrived before them. Later ones wait for the next pass.
+            batches = [waiting.batch for waiting in self._waiting.queue]
             if await self._refuses_by_outdated_settings(appender, batches):
-                return
+                return  # a new writer loads the current settings
             try:
                 transactions = await self._read_transactions(batches)
             except BookKeeperError as error:
                 self._waiting.refuse_all(kafka_error(error, Code.NOT_ENOUGH_REPLICAS))
                 continue
-            if not appender.writer.is_owner:
+            if not appender.writer.is_owner:  # it may have lost the stream during the reads
                 return
             needs_new_writer = not self._append_waiting(appender, len(batches), transactions)
             if needs_new_writer:
@@ -276,8 +308,9 @@ class WriterManager:
         """Return whether the writer would refuse a batch, and the stream's codec or schema has changed meanwhile."""
         now = self._shared.runtime.now
         if now() < self._settings_valid_until:
-            return False
-        if all(appender.refusal(batch) is None for batch in batches):
+            return False  # they were checked only just now
+        accepts_all = all(appender.refusal(batch) is None for batch in batches)
+        if accepts_all:
             return False
         if await appender.writer.is_outdated():
             return True
@@ -285,6 +318,7 @@ class WriterManager:
         return False
 
     async def _read_transactions(self, batches: list[ProducedBatch]) -> _Transactions:
+        """Read the current state of the transactions to which these batches belong, if any do."""
         producer_ids = [batch.producer_id for batch in batches if batch.transactional_id is not None]
         if not producer_ids:
             return {}
@@ -293,15 +327,16 @@ class WriterManager:
     def _append_waiting(self, appender: Appender, count: int, transactions: _Transactions) -> bool:
         """Append or refuse the `count` oldest waiting batches. Return False if one needs a writer for transactions."""
         for _ in range(min(count, len(self._waiting.queue))):
-            batch, done = self._waiting.queue[0]
+            batch, done = self._waiting.queue[0]  # it stays queued if it needs another writer
             refusal = appender.refusal(batch)
-            transaction_number = 0
+            transaction_number = 0  # unless the batch is admitted to a transaction
             if refusal is None and batch.transactional_id is not None:
                 try:
                     transaction_number = self._open_transaction_of(batch, transactions)
                 except Refused as error:
                     refusal = kafka_error(error, Code.INVALID_TXN_STATE)
-            if transaction_number and not appender.writer.transactional:
+            is_in_transaction = transaction_number != 0
+            if is_in_transaction and not appender.writer.transactional:
                 self._needs_transactions = True
                 return False
             self._waiting.take_oldest()
