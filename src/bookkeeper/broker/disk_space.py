@@ -61,13 +61,17 @@ _UNLIMITED = _Room(math.inf, 1)
 
 
 class DiskSpace:
-    """`in_flight` returns the produced bytes that the bookies have not confirmed, and `brokers` their number."""
+    """Estimates the bookies' headroom, and decides which produced batches to refuse.
+
+    `in_flight` returns the produced bytes that the bookies have not confirmed. `brokers` returns the number of brokers.
+    """
 
     def __init__(self, client: BookKeeper, in_flight: Callable[[], int], brokers: Callable[[], int]) -> None:
         self._client = client
         self._runtime = client.context.runtime
         self._in_flight = in_flight
         self._brokers = brokers
+
         self._rooms: dict[BookieId, _Room] = {}
         self._room = _UNLIMITED
         """Of the machine whose becoming read-only would stop all writes."""
@@ -87,9 +91,11 @@ class DiskSpace:
         """Count a batch, and return why it must be refused, or None."""
         self._offered[topic] += size
         headroom = self._headroom()
-        if headroom < self._room.margin:
+        is_within_margin = headroom < self._room.margin
+        if is_within_margin:
             rate = (self._average_bytes.get(topic, 0) + self._offered[topic]) / AVERAGE_SECONDS
-            if rate * LASTING_SECONDS > headroom:
+            grows_too_fast = rate * LASTING_SECONDS > headroom
+            if grows_too_fast:
                 return self._explain(topic, headroom)
         self._unmeasured += size
         return None
@@ -99,6 +105,7 @@ class DiskSpace:
         return self._room.headroom - self._unmeasured * self._disk_bytes_per_byte
 
     def _explain(self, topic: str, headroom: float) -> str:
+        """Return the reason for refusing a topic's batch. Also log it, at most once in `WARNING_SECONDS`."""
         reason = (
             f"the bookies' disks are almost full, and topic {topic} grows too fast for the space that is left: "
             "free space or add a disk, after which writes resume; `bookkeeper doctor` lists what holds the space"
@@ -114,10 +121,13 @@ class DiskSpace:
         is_outdated = self._runtime.now() >= self._measured_at + REMEASURE_SECONDS
         is_within_margin = self._headroom() < self._room.margin
         is_near_margin = self._headroom() < 2 * self._room.margin
-        if is_within_margin or (self._unmeasured and (is_outdated or is_near_margin)):
+        has_accepted_bytes = self._unmeasured != 0
+        may_have_shrunk = has_accepted_bytes and (is_outdated or is_near_margin)
+        if is_within_margin or may_have_shrunk:  # within the margin, only a measurement finds that space was freed
             await self._measure()
 
     def _update_averages(self) -> None:
+        """Add the bytes since the last check to each topic's moving average. Forget topics below one byte."""
         now = self._runtime.now()
         decay = math.exp((self._checked_at - now) / AVERAGE_SECONDS)
         self._checked_at = now
@@ -128,6 +138,8 @@ class DiskSpace:
         self._offered = Counter()
 
     async def _measure(self) -> None:
+        """Ask all bookies for their headroom, and base the estimate on their responses."""
+        # The responses include the bytes that are confirmed by now. Any others must stay in `_unmeasured`.
         confirmed = max(self._unmeasured - self._in_flight(), 0)
         bookies = sorted({*await self._client.writable_bookies(), *await self._client.readonly_bookies()})
         rooms = await gather_bounded(self._ask, bookies, AT_ONCE)
@@ -142,6 +154,8 @@ class DiskSpace:
         with suppress(TimeoutError, BKError):
             async with asyncio.timeout(CHECK_SECONDS):
                 info = await self._client.context.bookies.request(bookie, GetBookieInfoRequest(HEADROOM))
+            # The response to `HEADROOM` reuses the standard fields: the capacity is the margin, and the free space is
+            # the headroom.
             if isinstance(info, GetBookieInfoResponse) and info.total_disk_capacity:
                 return _Room(headroom=info.free_disk_space or 0, margin=info.total_disk_capacity)
             return _UNLIMITED
@@ -149,8 +163,10 @@ class DiskSpace:
 
     def _critical_room(self) -> _Room:
         """Rank the machines by their emptiest bookies, and return the room of the last one that writers need."""
-        by_machine: dict[str, _Room] = {}
-        for bookie, room in sorted(self._rooms.items(), key=lambda item: item[1].share, reverse=True):
-            by_machine.setdefault(self._client.context.placement.machines.of(bookie), room)
-        needed = list(by_machine.values())[:WRITING_MACHINES]
+        emptiest_first = sorted(self._rooms, key=lambda bookie: self._rooms[bookie].share, reverse=True)
+        best_by_machine: dict[str, _Room] = {}
+        for bookie in emptiest_first:
+            machine = self._client.context.placement.machines.of(bookie)
+            best_by_machine.setdefault(machine, self._rooms[bookie])
+        needed = list(best_by_machine.values())[:WRITING_MACHINES]
         return needed[-1] if needed else _UNLIMITED

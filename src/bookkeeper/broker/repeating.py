@@ -20,7 +20,7 @@ async def repeat(what: str, step: Callable[[], Awaitable[object]], interval: flo
     pauses = Pauses(RETRY)
     while True:
         pause = pauses.next()  # applies unless the step succeeds
-        with guarded(what):
+        with guarded(what):  # logs an unexpected error, so that the loop continues
             try:
                 await step()
                 pauses.reset()

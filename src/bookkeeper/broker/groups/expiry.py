@@ -22,16 +22,19 @@ def lower_future_times(group: StoredGroup, now_ms: int) -> None:
 
 
 def offsets_of_deleted_topics(group: StoredGroup, deleted: Container[tuple[str, str]]) -> list[TopicPartition]:
-    """`deleted` has the topics' names with their ids."""
+    """Return the partitions whose committed offsets belong to a `deleted` topic, given as its name and id."""
     return [
         (topic, index) for (topic, index), committed in group.offsets.items() if (topic, committed.topic_id) in deleted
     ]
 
 
 def old_offsets(group: StoredGroup, topics: set[str], oldest_ms: float) -> list[TopicPartition]:
-    """Return the offsets in these topics that were committed before `oldest_ms`, unless a transaction has new ones."""
-    in_transactions = {topic for _, (topic, _) in group.pending}
-    expiring = topics - in_transactions
+    """Return the partitions of these topics whose offsets were committed before `oldest_ms`.
+
+    A topic is spared entirely while a transaction has pending offsets for it.
+    """
+    topics_in_transactions = {topic for _transaction, (topic, _index) in group.pending}
+    expiring = topics - topics_in_transactions
     return [
         (topic, index)
         for (topic, index), committed in group.offsets.items()

@@ -21,7 +21,7 @@ WARNING_SECONDS = 60.0
 
 
 class GroupLimit:
-    """`limit` is this partition's share of the setting."""
+    """Admits or refuses new groups. `limit` is this partition's share of `group.max.count`."""
 
     def __init__(self, limit: float, now: Callable[[], float]) -> None:
         self._limit = limit
@@ -39,6 +39,7 @@ class GroupLimit:
         self.unstored[group_id] = principal
 
     def _may_use_reserve(self, principal: str, stored: Mapping[str, StoredGroup], total: int) -> bool:
+        """Return whether a user may exceed the limit: the reserve has room, and the user has created few groups."""
         if total >= self._limit + self._limit * RESERVE:
             return False
         creators = [*self.unstored.values(), *(group.creator for group in stored.values())]
