@@ -41,6 +41,7 @@ class FormatCheck:
         directory = await store.cluster_directory()
         level = await checked_format_level(store.tree, directory, namespace=(self._tree, self._path))
         if level == NO_LEVEL:
+            # Store the level before the caller writes any records, or the next check would take them for old ones.
             await raise_format_level(store.tree, directory)
         self._has_passed = True
 
@@ -48,19 +49,26 @@ class FormatCheck:
 async def checked_format_level(
     tree: RecordTree, directory: str, *, namespace: tuple[RecordTree, str] | None = None
 ) -> int:
-    """Return the level of the cluster with this directory, or raise `UpgradeNeededError` if it needs the upgrade.
+    """Return a cluster's format level, or raise `UpgradeNeededError` if it needs the upgrade. Changes nothing.
 
-    `namespace` is the store and the path of a namespace that a search of the cluster's store may miss. Only reads.
+    The result is `FORMAT_LEVEL` or higher, with one exception: it is `NO_LEVEL` if the cluster has stored no level,
+    and has no records that the upgrade would convert either.
+
+    - `tree`, `directory`: the cluster's metadata store, and the cluster's directory in it.
+    - `namespace`: the store and the path of a further namespace to check, which a search of `tree` may miss.
     """
     level = await read_format_level(tree, directory)
     if level == NO_LEVEL:
         namespaces = [(tree, path) for path in await find_namespaces(tree)]
         if namespace is not None:
             namespaces.append(namespace)
-        if not await _any_has_versioned_records(namespaces):
+        has_records_to_convert = await _any_has_versioned_records(namespaces)
+        if not has_records_to_convert:
             return NO_LEVEL
-        level = await read_format_level(tree, directory)  # another client may have set it before writing those records
-    if level < FORMAT_LEVEL:
+        # The records may be new: since the first read, a current client may have stored the level and then written
+        # them. They are in an old format only if the level is still too low now.
+        level = await read_format_level(tree, directory)
+    if level < FORMAT_LEVEL:  # which includes `NO_LEVEL`
         raise UpgradeNeededError(
             "the cluster still has the formats of release 0.6.0 or earlier: run `bookkeeper metadata upgrade` first, "
             "once no program of those releases uses it. Nodes of release 0.7.0 keep serving during that step"
@@ -69,7 +77,10 @@ async def checked_format_level(
 
 
 async def _any_has_versioned_records(namespaces: list[tuple[RecordTree, str]]) -> bool:
-    """Return whether a namespace has records whose format depends on the level: Kafka's metadata, or profiles."""
+    """Return whether a namespace has records whose format depends on the level: Kafka's metadata, or profiles.
+
+    Each namespace is given as its store and its path.
+    """
     for tree, path in namespaces:
         for directory in (layout.KAFKA.name, PROFILES):
             listing = await tree.children(f"{path}/{directory}", fresh=True)

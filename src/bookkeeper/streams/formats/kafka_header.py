@@ -95,7 +95,7 @@ def has_older_format(data: bytes) -> bool:
 
 
 def is_one_batch(data: bytes) -> bool:
-    """Return whether the bytes start with a header of no older format, and are exactly as long as that says."""
+    """Return whether the bytes are exactly one batch of format 2 or later, going by its header's length field."""
     if len(data) < HEADER_SIZE:
         return False
     length, magic, _checksum = _LENGTH_AND_CHECKSUM.unpack_from(data)
@@ -126,12 +126,16 @@ def assemble(fields: BatchFields, records: bytes, *, offset: int, epoch: int) ->
 
 
 def fill_in_header(batch: BytesIO, fields: BatchFields, *, offset: int, epoch: int) -> bytes:
-    """Like `assemble`, for a buffer that has room for the header before its records. This copies no record.
+    """Write a header into a buffer and return the finished batch. Unlike `assemble`, this copies no record.
 
-    The checksum library takes no views. So it gets the whole buffer, with a start that does not affect the result.
+    The buffer must be at position 0, and hold `HEADER_SIZE` spare bytes followed by the records.
     """
+    # The checksum covers only the fields and the records. The library takes no views, and a slice would be a copy.
+    # So it gets the whole buffer, with a placeholder at the start that does not affect the result.
     batch.write(_NEUTRAL_START + _FIELDS.pack(*fields))
     checksum = google_crc32c.value(batch.getvalue())
+
+    # Replace the placeholder with the real start of the header.
     length = len(batch.getvalue()) - _UNCOUNTED
     batch.seek(0)
     batch.write(_PLACEMENT.pack(offset, length, epoch) + _CHECKSUM.pack(MAGIC, checksum))
@@ -139,11 +143,15 @@ def fill_in_header(batch: BytesIO, fields: BatchFields, *, offset: int, epoch: i
 
 
 def extend_batch(batch: bytes, end: int) -> bytes:
-    """Return a batch that covers exactly the offsets up to `end`, which must lie beyond its last record."""
+    """Return the batch with its last offset set to `end - 1`, so that a consumer's next fetch starts at `end`.
+
+    `end` must lie beyond its last record. The batch is returned unchanged if a header cannot cover that many offsets.
+    """
     offset, _length, epoch = _PLACEMENT.unpack_from(batch)
     fields = read_fields(batch)
     offset_count = end - offset
-    if offset_count == fields.last_offset_delta + 1 or offset_count > MAX_OFFSETS:
+    already_ends_there = offset_count == fields.last_offset_delta + 1
+    if already_ends_there or offset_count > MAX_OFFSETS:
         return batch
     extended = fields._replace(last_offset_delta=offset_count - 1)
     return assemble(extended, batch[HEADER_SIZE:], offset=offset, epoch=epoch)

@@ -13,7 +13,7 @@ def marks(segments: Sequence[SegmentMetadata], before: DLSN) -> list[tuple[Segme
     changes = []
     for segment in segments:
         if not segment.completed:
-            break
+            break  # truncation stops at the first open segment
         flagged = _flagged(segment, before)
         if flagged != segment:
             changes.append((segment, flagged))
@@ -28,13 +28,18 @@ def marked(segments: Sequence[SegmentMetadata], before: DLSN) -> list[SegmentMet
 
 def _flagged(segment: SegmentMetadata, before: DLSN) -> SegmentMetadata:
     """Return a segment's metadata with its records before `before` flagged as truncated. No flag is ever undone."""
-    if segment.truncation is Truncation.TRUNCATED or segment.version < FIRST_NUMBERED:
+    if segment.truncation is Truncation.TRUNCATED:
         return segment
+    if segment.version < FIRST_NUMBERED:
+        return segment  # this old format has no segment number to compare the position with
     if before.segment < segment.number:
-        return segment
+        return segment  # all its records stay
+
     last_record = segment.position(segment.last_entry, segment.last_slot)
-    if before.segment > segment.last_number or last_record < before:
-        return segment.truncate(None)
-    if segment.version >= FIRST_WITH_TRUNCATION and segment.first < before:
+    loses_all_records = before.segment > segment.last_number or last_record < before
+    if loses_all_records:
+        return segment.truncate(before=None)  # None flags the whole segment
+    can_be_partly_truncated = segment.version >= FIRST_WITH_TRUNCATION
+    if can_be_partly_truncated and segment.first < before:
         return segment.truncate(before)
     return segment

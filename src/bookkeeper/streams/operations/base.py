@@ -24,7 +24,7 @@ Columns = str | Mapping[str, str]
 
 
 class StreamsBase:
-    """An open namespace, without any operations on its streams."""
+    """An open namespace, without any operations on its streams. `opened` holds the connections that `close` closes."""
 
     def __init__(
         self,
@@ -49,6 +49,7 @@ class StreamsBase:
 
     @cached_property
     def _guards(self) -> Guards:
+        """The checks that protect Kafka's topics from operations on streams. These defaults allow everything."""
         return Guards()
 
     async def __aenter__(self) -> Self:
@@ -86,5 +87,6 @@ class StreamsBase:
             raise
 
     async def _writable(self, name: str) -> Stream:
+        """Load a stream in order to change it. Raises `Unsupported` in a federated namespace, which is read-only."""
         self.context.check_writable()
         return await self._stream(name)

@@ -43,9 +43,10 @@ class Maintenance(Management):
         """
         position = checked_position(before)
         stream = await self._writable(name)
-        risk = None if force else await stream.truncation_risk(position)
-        if risk is not None:
-            raise UnsafeOperationError(f"{risk}. To truncate all the same, pass force=True")
+        if not force:
+            risk = await stream.truncation_risk(position)
+            if risk is not None:
+                raise UnsafeOperationError(f"{risk}. To truncate all the same, pass force=True")
         return await stream.truncate(position, delete=delete)
 
     async def purge(self, name: str, policy: RetentionPolicy | None = None) -> Retained:
@@ -62,7 +63,8 @@ class Maintenance(Management):
         """
         stream = await self._writable(name)
         purged = await stream.purge(policy)
-        first_readable = await stream.files.begins(purged.truncated)  # offloaded files may have earlier records
+        # `purged.truncated` is where the ledgers now start. Readers start earlier if offloaded files have more records.
+        first_readable = await stream.files.begins(purged.truncated)
         return Retained(first_readable, purged.deleted)
 
     async def compact(self, name: str, *, force: bool = False) -> Compacted:
@@ -94,21 +96,21 @@ class Maintenance(Management):
           later call. If this time is too short, a live writer can fail with `NotOwnerError`, but no record is lost.
         """
         _check_grace(orphan_grace)
-        await self.context.gate.enter()
+        await self.context.gate.enter()  # after a restore of the metadata, wait until it has been rolled forward
         try:
             await self._finish_transactions()
-        except BookKeeperError as error:
+        except BookKeeperError as error:  # the remaining steps can still run
             log.warning("could not finish Kafka's overdue transactions: %s", error)
-        await sweep(self.context, self._sweep_topics)
-        await self.context.start_archive_list()
+        await sweep(self.context, self._sweep_topics)  # removes the records of deleted streams and topics
+        await self.context.start_archive_list()  # a namespace of an earlier release lacks the list of allowed archives
         names = [name async for name in self.list(recursive=True)]
         return await maintain(self.context, names, orphan_grace)
 
     async def _finish_transactions(self) -> None:
-        """Overridden by `Namespace`, which knows topics."""
+        """Finish Kafka's overdue transactions. Overridden by `Namespace`, which knows topics."""
 
     async def _sweep_topics(self) -> None:
-        """Overridden by `Namespace`, which knows topics."""
+        """Remove the records that deleted topics have left. Overridden by `Namespace`, which knows topics."""
 
     async def run_maintenance(self, *, interval: float = 60.0, orphan_grace: float = GRACE_SECONDS) -> None:
         """Call `maintain` every `interval` seconds until cancelled.

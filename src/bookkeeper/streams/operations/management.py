@@ -67,19 +67,26 @@ class Management(StreamsBase):
         """
         row_type = None if columns is None else parse_columns(columns)
         if row_type is not None:
-            StreamSchema.of(row_type)  # invalid columns must not leave an untyped stream behind
+            # Called only to raise for invalid columns now. A later error would leave an untyped stream behind.
+            StreamSchema.of(row_type)
         self.context.check_writable()
         if not ignore_topic:
             await self._guards.check_name(name)
         records = await self.context.logs.create(name, exist_ok=exist_ok)
         if row_type is not None:
             await self.context.settings(name).change_schema(row_type, require_columns)
-        if records.retired and not exist_ok:
+        may_reuse_name = records.retired  # an earlier stream with segments may have had this name
+        is_surely_new = not exist_ok
+        if may_reuse_name and is_surely_new:
             await self._store_creation_receipt(records)
 
     async def _store_creation_receipt(self, records: LogRecords) -> None:
-        """Store a receipt for a new stream with a deleted one's name. A restore repeats both changes, or neither."""
-        with suppress(StreamNotFoundError):
+        """Store a receipt for a new stream that has a deleted one's name.
+
+        A receipt is a small ledger from which a restore repeats a change that its backup lacks. The deletion has one,
+        so without this one a restore would repeat the deletion but not the creation.
+        """
+        with suppress(StreamNotFoundError):  # the new stream is already gone again
             description = await Stream(self.context, self.context.logs, records).describe()
             await self.context.decisions.store(Decision(Action.SETTINGS, [description]))
 
@@ -107,10 +114,13 @@ class Management(StreamsBase):
         """
         files = checked_choice(offloaded_files)
         try:
-            await self._delete(name, None, lock_timeout, ignore_topic, files)
+            await self._delete(
+                name, incarnation=None, lock_timeout=lock_timeout, ignore_topic=ignore_topic, files=files
+            )
         except StreamNotFoundError:
             # An interrupted call may have deleted the stream, but not yet its ledgers.
-            await self.context.receipts(StreamPolicy()).delete_released()
+            receipts = self.context.receipts(StreamPolicy())  # they also track the ledgers of deleted streams
+            await receipts.delete_released()
             if not missing_ok:
                 raise
 
@@ -122,12 +132,16 @@ class Management(StreamsBase):
         ignore_topic: bool,
         files: OffloadedFiles | None,
     ) -> None:
-        """Like `delete`. With an `incarnation`, a later stream that has taken the name counts as not found."""
+        """Lock a stream and delete it, with the arguments and errors of `delete`.
+
+        An `incarnation` identifies one of the streams that have had this name, and any other then counts as not found.
+        With None, whichever stream has the name now is deleted.
+        """
         self.context.check_writable()
         stream = await Stream.load(self.context, name, incarnation)
         if not ignore_topic:
             await self._guards.check_removal(name)
-        await stream.files.check_deletion(files)
+        await stream.files.check_deletion(files)  # raises before the wait for the lock if offloaded files prevent this
         lock = await stream.lock(lock_timeout)
         await stream.delete_with_receipt(lock, files)
 
@@ -153,10 +167,11 @@ class Management(StreamsBase):
         """
 
         async def prepare(context: NamespaceContext, source: str, target: str) -> None:
-            await check_no_files(context, source)
+            """Run the last checks and update the sinks. Called under the stream's write lock, before it moves."""
+            await check_no_files(context, source)  # raises if it would lose track of offloaded files still to delete
             if not reuse_name:
                 await check_unused_name(context, source, target)
-            await follow_rename(context, source, target)
+            await follow_rename(context, source, target)  # the sinks that publish to it must also list its new name
 
         if not ignore_topic:
             await self._guards.check_removal(old)

@@ -20,7 +20,7 @@ from ..catalog.subscribers import NO_MINIMUM
 from ..dlsn import DLSN
 from ..formats.records import END_TXID
 from ..formats.segment import SegmentMetadata
-from ..maintenance import recover_abandoned
+from ..maintenance import recover_abandoned as recover_if_writer_died
 from ..policies.writing import WritePolicy
 from ..reading.locks import ReaderLocks
 from ..reading.reader import EARLIEST, StreamReader
@@ -86,8 +86,8 @@ class WritersAndReaders(Management):
             )
             payloads_are_values = writer.core.keyed and not encoded
             if payloads_are_values:
-                writer.core.check_payload = checked_value
-            self._guards.attach(stream, writer)
+                writer.core.check_payload = checked_value  # refuses a value that looks like an encoded record
+            self._guards.attach(stream, writer)  # lets the checks for topics watch this writer's records
             return writer
 
         return Opening(self._retry_as_standby(attempt, lock_timeout), "Namespace.open_writer")
@@ -135,11 +135,12 @@ class WritersAndReaders(Management):
         for an invalid position; `NotOwnerError`, whose `owner` names the reader that holds the lock.
         """
         needs_locks = exclusive or subscriber is not None
-        may_recover = recover_abandoned and self.context.federation is None
+        is_writable = self.context.federation is None  # a federated namespace is read-only
+        may_recover = recover_abandoned and is_writable
 
         async def attempt() -> StreamReader:
             stream = await self._to_open(name)
-            await self._guards.note_reader(stream)
+            await self._guards.note_reader(stream)  # only warns, if the reader would miss records
             locks = ReaderLocks(subscribers_of(self.context, name), subscriber) if needs_locks else None
             reader = StreamReader(
                 stream.segments,
@@ -158,9 +159,10 @@ class WritersAndReaders(Management):
                 if locks is not None:
                     for directory in _read_lock_directories(stream.paths, subscriber, exclusive=exclusive):
                         await locks.take(self.context.new_lock(directory), lock_timeout)
+                    # A lock regained after a lost session counts only if no restore has removed records already read.
                     locks.validate_with(reader._check_history)
                 if subscriber is None:
-                    await reader._resolve()
+                    await reader._resolve()  # converts the start to a position
                 else:
                     await self._start_subscriber(reader, name, subscriber, resume=start is None)
             except BaseException:
@@ -168,7 +170,7 @@ class WritersAndReaders(Management):
                 raise
             return reader
 
-        standby_timeout = lock_timeout if needs_locks else 0
+        standby_timeout = lock_timeout if needs_locks else 0  # a reader without locks never waits through an outage
         return Opening(self._retry_as_standby(attempt, standby_timeout), "Namespace.open_reader")
 
     async def _start_subscriber(self, reader: StreamReader, name: str, subscriber: str, *, resume: bool) -> None:
@@ -179,22 +181,28 @@ class WritersAndReaders(Management):
         subscribers = subscribers_of(self.context, name)
         has_explicit_start = not resume and reader.position != EARLIEST
         if has_explicit_start:
-            await reader._resolve()
+            await reader._resolve()  # converts the start to a position
+            # Taking the lock may have created the subscriber. Record that, so that a restore creates it too.
             await subscribers.announce(subscriber)
             return
 
         stored = await subscribers.position(subscriber)
-        min_txid = NO_MINIMUM
+        min_txid = NO_MINIMUM  # has a value if the subscriber started at a time or txid that the stream had not reached
         if resume and stored is not None:
             reader.position = stored
             min_txid = await subscribers.min_txid(subscriber, stored)
         await reader._resolve(min_txid)
         has_not_started = stored is None or stored == EARLIEST
         if has_not_started:
-            await reader.ack()  # both ends of the stream may move before the first ack
+            # Store the resolved start now. After a restart, `EARLIEST` or `LATEST` could mean another position.
+            await reader.ack()
 
     async def _retry_as_standby(self, attempt: Callable[[], Awaitable[T]], lock_timeout: float | None) -> T:
-        """Open a writer or reader with `attempt`. If `lock_timeout` is None, also wait through metadata outages."""
+        """Return the writer or reader that `attempt` opens.
+
+        A `lock_timeout` of None marks a standby, which waits indefinitely to take over. For it, `attempt` is repeated
+        after errors of the lock or the metadata store. With any other value, there is one attempt.
+        """
         pauses = Pauses(STANDBY_BACKOFF)
         while True:
             try:
@@ -203,7 +211,7 @@ class WritersAndReaders(Management):
                 waits_indefinitely = lock_timeout is None
                 if not waits_indefinitely or self._closed:
                     raise
-                self.context.ledgers.check_open()
+                self.context.ledgers.check_open()  # raises if the client was closed, which ends the wait too
                 log.warning("still waiting for the lock: %s", error)
                 await asyncio.sleep(pauses.next())
 
@@ -244,14 +252,18 @@ class WritersAndReaders(Management):
     async def recover_abandoned(self, name: str) -> bool:
         """Make the last acknowledged records of a dead writer visible, and return whether there were any.
 
-        Readers and `maintain` do this automatically. This method acts only if records stay invisible for two seconds,
-        so unlike `recover` it never fences a live writer that has lost its lock. Both methods raise the same errors.
+        A record becomes visible through a later entry, which a dead writer cannot send. This method then completes the
+        open segment, as `recover` does. Readers and `maintain` do this automatically.
+
+        It acts only if nobody holds the write lock, and the same records stay invisible for two seconds. A live writer
+        that has lost its lock makes its records visible at once, so unlike `recover` this never fences one. Both
+        methods raise the same errors.
         """
-        return await recover_abandoned(self.context, name)
+        return await recover_if_writer_died(self.context, name)
 
 
 def _retry_seconds(reopen: bool, reopen_timeout: float | None) -> float:
-    """Return how long a writer retries after a failure, given these two arguments of `open_writer`."""
+    """Return the seconds for which a writer retries after a failure: 0 for not at all, and infinity for no limit."""
     if reopen_timeout is not None and not reopen_timeout >= 0:  # which also refuses NaN
         raise IncorrectParameterError(f"reopen_timeout must be at least 0 or None, not {reopen_timeout}")
     if not reopen:

@@ -47,7 +47,7 @@ class Policies(StreamsBase):
         a value; `StreamNotFoundError`; `StreamMetadataError` for an invalid policy; `StreamConflictError` on a
         concurrent change; `ConfigurationError` for a change that only a partition's topic may make.
         """
-        first_argument: object = policy
+        first_argument: object = policy  # most other methods take the name first, so callers may swap the two
         if isinstance(first_argument, str):
             raise IncorrectParameterError("set_policy takes the policy first, and then the stream's name")
         update = await self._policy_update(name, ignore_topic=ignore_topic, encoded=encoded)
@@ -96,7 +96,7 @@ class Policies(StreamsBase):
         """
         row_type = parse_columns(columns)
         stream = await self._writable(name)
-        async with changing_settings(self.context, stream):
+        async with changing_settings(self.context, stream):  # stores a receipt, from which a restore repeats the change
             return await stream.settings.change_schema(row_type, StreamSchema.with_columns)
 
     async def archives(self) -> Sequence[str]:

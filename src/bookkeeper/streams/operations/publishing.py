@@ -1,4 +1,8 @@
-"""Stages ledgers outside a stream, and publishes them as its segments exactly once (spec streams §15.7)."""
+"""Stages ledgers outside a stream, and publishes them as its segments exactly once (spec streams §15.7).
+
+A *sink* is the name under which a job publishes numbered batches, its *epochs*. The job writes a batch's ledgers in a
+*staging run*, which tracks them so that those of a failed job can be deleted. A *draft* describes one closed ledger.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +41,7 @@ class Publishing(Policies):
         if run is None:
             run = Publisher(self.context).new_run()
         path = run_path(sink_path(self.path, sink), epoch, run)
-        now = await self.context.ledgers.clock.bounds()
+        now = await self.context.ledgers.clock.bounds()  # the earliest and the latest that the time can be
         await begin_run(self.context.tree, path, query, now.latest, exist_ok=is_named_by_caller)
         return await self.join_staging(path)
 
@@ -67,7 +71,7 @@ class Publishing(Policies):
 
     async def join_staging(self, path: str) -> Staging:
         """Join another process's staging run, to write ledgers for it. Raises `StagingLostError` if it has ended."""
-        await open_run(self.context.tree, path)
+        await open_run(self.context.tree, path)  # called only to raise if the run has ended
         context = self.context
         return Staging(context.tree, context.runtime, path, context.ledgers_of, context.ledgers.clock, self.codec)
 
@@ -83,6 +87,9 @@ class Publishing(Policies):
         lock_timeout: float | None = 30.0,
     ) -> Published:
         """Append closed ledgers to streams as segments, all or none and exactly once.
+
+        Returns the first and last new segment of each stream, and whether an earlier call had already published them.
+        With a `key`, the call then deletes the unused ledgers of the sink's finished and abandoned staging runs.
 
         - `drafts`: the new segments of each stream, in order. If empty, the call only records the `key`.
         - `key`: a sink name and batch number (epoch) that make the call idempotent. Without a key, a repeated call is
@@ -104,12 +111,17 @@ class Publishing(Policies):
         `RecordTooLarge` (too many segments without a key or with `supersede`), `Unsupported` (old segments that cannot
         be truncated), `UnsafeOperationError` (unacknowledged records without `force`).
         """
-        canonical_drafts = {}
-        for name, stream_drafts in drafts.items():
-            canonical_drafts[stream_name(name)] = tuple(stream_drafts)
-        staging_path = staging if staging is None or isinstance(staging, str) else staging.path
+        drafts_by_stream = {}
+        for given_name, stream_drafts in drafts.items():
+            canonical_name = stream_name(given_name)  # raises for an invalid name
+            drafts_by_stream[canonical_name] = tuple(stream_drafts)
+        if staging is None or isinstance(staging, str):
+            staging_path = staging
+        else:
+            staging_path = staging.path
+
         published = await Publisher(self.context).publish(
-            canonical_drafts,
+            drafts_by_stream,
             key,
             staging_path,
             reset=reset,
@@ -118,11 +130,18 @@ class Publishing(Policies):
             force=force,
         )
         if key is not None:
-            try:
-                await Collector(self.context).collect_sink(key.sink)
-            except BookKeeperError as error:
-                log.warning("sink %s: could not delete unpublished ledgers: %s", key.sink, error)
+            await self._delete_unpublished_ledgers(key.sink)
         return published
+
+    async def _delete_unpublished_ledgers(self, sink: str) -> None:
+        """Delete the unused ledgers of a sink's finished and abandoned staging runs, after a publish.
+
+        A failure is only logged: the publish has succeeded, and the next one or `collect_staged` tries again.
+        """
+        try:
+            await Collector(self.context).collect_sink(sink)
+        except BookKeeperError as error:
+            log.warning("sink %s: could not delete unpublished ledgers: %s", sink, error)
 
     async def collect_staged(self, *, lost_after: float = LOST_AFTER, lock_timeout: float | None = 30.0) -> Collected:
         """Finish interrupted `publish_segments` calls, and delete the uncommitted ledgers that jobs have abandoned.

@@ -61,7 +61,7 @@ class Queries(WritersAndReaders):
         positions = await self.subscriptions(name).list()
         if subscriber not in positions:
             raise IncorrectParameterError(f"stream {name} has no subscriber {subscriber}")
-        start = positions[subscriber] or EARLIEST
+        start = positions[subscriber] or EARLIEST  # None if the subscriber has stored no position yet
         return await self.count(name, start, recover_abandoned=recover_abandoned)
 
     async def position_for(self, name: str, *, txid: int | None = None, time: datetime | None = None) -> DLSN:
@@ -90,9 +90,9 @@ class Queries(WritersAndReaders):
                 yield checked
 
     async def _for_query(self, name: str, recover: bool) -> Stream:
-        """Load a stream. With `recover`, first make a dead writer's last records visible, unless it is read-only."""
+        """Load a stream. With `recover`, also try to make a dead writer's last records visible to the query."""
         stream = await self._stream(name)
-        is_writable = self.context.federation is None
+        is_writable = self.context.federation is None  # a federated namespace is read-only
         if recover and is_writable:
             await stream.abandoned().try_recover()
         return stream

@@ -12,8 +12,13 @@ crash, the sink's next publisher or the garbage collector first publishes the re
 If a transaction's response is lost, the marker shows whether it committed. A publish that names no sink has no marker,
 and checks instead whether one of its ledgers has become a segment.
 
-Each transaction gets a receipt (`catalog.receipts`), from which a restore repeats it. A client that finds its publish
-done confirms that in another receipt, because the first publisher may have died before it could.
+A run has one *token* record per staged ledger. The transaction that publishes the ledger deletes its token, and fails
+if that is gone.
+
+Each transaction gets a *receipt* (`catalog.receipts`): a small ledger from which a restore of older metadata repeats
+it. Its first entry, the *label*, describes the transaction and is stored before the commit. A second entry confirms the
+commit. A client that finds its publish done confirms that in another receipt, because the first publisher may have died
+before it could. Receipts expire, but a *pinned* one stays for as long as it describes its sink's latest publish.
 """
 
 from __future__ import annotations
@@ -109,6 +114,15 @@ class _Attached:
     """Whether an earlier publish has appended them."""
 
 
+class _AttachedToStream(NamedTuple):
+    """One stream's share of `_Attached`."""
+
+    span: tuple[int, int]
+    """The first and last segment number."""
+    label: StreamLabel
+    were_there: bool
+
+
 class _Sink(NamedTuple):
     """What a transaction has read of a sink."""
 
@@ -135,8 +149,9 @@ class _StreamLocks:
 
     async def acquire(self, names: Collection[str]) -> Mapping[str, _Locked]:
         """Return these streams with their locks, which are taken in the order of the names to avoid a deadlock."""
-        if not self._held.keys() >= set(names):
-            await self.aclose()
+        holds_all = self._held.keys() >= set(names)
+        if not holds_all:
+            await self.aclose()  # taking only the missing locks could break that order
             for name in sorted(names):
                 self._context.check_writable()
                 stream = await Stream.load(self._context, name)
@@ -184,16 +199,20 @@ class Publisher:
         supersede: bool = False,
         force: bool = False,
     ) -> Published:
-        """Append ledgers to streams, retrying after conflicts. Arguments and errors: `Namespace.publish_segments`."""
+        """Append ledgers to streams, retrying after conflicts, and return the segments that they have become.
+
+        `run` is the path of their staging run. `Namespace.publish_segments` describes the other arguments and errors.
+        """
         request = _Request(drafts, key, run, reset=reset, supersede=supersede, force=force)
         self._check_request(request)
         async with aclosing(_StreamLocks(self._context, lock_timeout)) as locks:
             published = await self._transact(partial(self._attempt, request, locks))
             if published is not None:
                 return published
-            assert key is not None
+            # It was too large for one transaction, and is committed as parts that are not visible yet.
+            assert key is not None  # only a publish with a key is split
             await self._publish_parts(key.sink, locks)
-            marker, _ = await self.load(key.sink)
+            marker, _ = await self.load(key.sink)  # it has collected the segment numbers of all parts
         if marker is None:
             raise StreamConflictError(f"sink {key.sink} was deleted during its publish")
         return Published(already=False, streams=marker.streams)
@@ -215,14 +234,16 @@ class Publisher:
             raise IncorrectParameterError(f"at most {MAX_DRAFTS} segments can be published together, not {count}")
 
     async def _transact(self, function: Callable[[TreeTransaction], Awaitable[T]]) -> T:
+        """Run `function` again after each conflict until its changes are committed, and return its result."""
         try:
             return await transact(self._tree, function)
         except RecordRefused as error:
             raise StreamConflictError(f"the metadata store keeps refusing the publish: {error}") from error
 
     async def load(self, sink: str) -> tuple[Marker | None, Version | None]:
-        """Return the record of a sink's latest commit, and its metadata version. Raises `StreamMetadataError`."""
-        await self._context.gate.enter()
+        """Return a sink's marker, or None if it has published nothing, and the version of the sink's record, or None
+        if that does not exist. Raises `StreamMetadataError`."""
+        await self._context.gate.enter()  # a restored marker may be out of date until the store is rolled forward
         path = sink_path(self._namespace, sink)
         node = await self._tree.get(path, fresh=True)
         if node is None:
@@ -230,8 +251,8 @@ class Publisher:
         return _marker_in(node, path), node.version
 
     async def _read_sink(self, tx: TreeTransaction, name: str) -> _Sink:
-        """Like `load`, for a transaction that fails if the marker changes."""
-        await self._context.gate.enter()
+        """Read a sink's marker in a transaction, whose commit then fails if the marker has changed."""
+        await self._context.gate.enter()  # a restored marker may be out of date until the store is rolled forward
         path = sink_path(self._namespace, name)
         node = await tx.get(path)
         if node is None or not node.data:
@@ -245,15 +266,19 @@ class Publisher:
     # --- the transaction that commits a publish ---
 
     async def _attempt(self, request: _Request, locks: _StreamLocks, tx: TreeTransaction) -> Published | None:
-        """Commit a publish, unless the sink has it already. Return None if its parts are still to be published."""
+        """Add a publish to the transaction `tx`, unless the sink has it already, and return the result.
+
+        None means that the transaction commits it as parts, which the caller must then publish. Raises `Conflict` to
+        make the transaction start again.
+        """
         sink = None
         if request.key is not None:
             sink = await self._read_sink(tx, request.key.sink)
             decision = decide(sink.marker, request.key, reset=request.reset)
-            if decision is Decision.FINISH_FIRST:
+            if decision is Decision.FINISH_FIRST:  # the sink's latest publish has parts left
                 await self._publish_parts(sink.name, locks)
-                raise Conflict(f"sink {sink.name} had an unfinished publish")
-            if decision is Decision.DONE:
+                raise Conflict(f"sink {sink.name} had an unfinished publish")  # decide again, with the new marker
+            if decision is Decision.DONE:  # the sink has published this very batch
                 assert sink.marker is not None
                 return await self._acknowledge_repetition(request.drafts, sink.name, sink.marker)
 
@@ -263,7 +288,10 @@ class Publisher:
             return await self._append(tx, request, sink, locked)
 
     async def _acknowledge_repetition(self, drafts: Drafts, sink: str, marker: Marker) -> Published:
-        """Return the result of a batch that the sink has published before, if that covered the same streams."""
+        """Return the result of a batch that the sink has published before, after confirming it in a receipt.
+
+        Raises `EpochConflictError` if the drafts name a stream that the published batch did not have.
+        """
         other_streams = sorted(set(drafts) - set(marker.streams))
         if other_streams:
             raise EpochConflictError(
@@ -289,7 +317,7 @@ class Publisher:
             if not found.closed or found.last_entry_id != draft.last_entry:
                 end = f"closed with entry {found.last_entry_id}" if found.closed else "not closed"
                 raise IncorrectParameterError(f"ledger {draft.ledger_id} is {end}, its draft says {draft.last_entry}")
-            self._ledger_labels[draft.ledger_id] = LedgerLabel.of(found)
+            self._ledger_labels[draft.ledger_id] = LedgerLabel.of(found)  # for the receipt; also marks it as checked
 
         unchecked = [draft for draft in _flatten(drafts) if draft.ledger_id not in self._ledger_labels]
         await gather_bounded(check, unchecked, CHECKED_AT_ONCE)
@@ -297,13 +325,16 @@ class Publisher:
     async def _append(
         self, tx: TreeTransaction, request: _Request, sink: _Sink | None, locked: Mapping[str, _Locked]
     ) -> Published | None:
-        """Append the drafts in this transaction. If they do not fit, commit them as parts instead and return None."""
+        """Add the new segments, the sink's marker and the end of the staging run to `tx`, and return the result.
+
+        If that is too much for one transaction, make `tx` commit the drafts as parts instead, and return None.
+        """
         now_ms = self._runtime.wall_ms()
         attached = await self._attach(tx, request.drafts, locked, now_ms, has_marker=sink is not None)
-        if attached.were_there and sink is not None:
-            raise IncorrectParameterError("these ledgers are segments already, from another epoch")
         if attached.were_there:
-            await tx.hold(self._receipt(self._label(attached.labels)))
+            if sink is not None:  # its marker has shown that this batch is not a repetition
+                raise IncorrectParameterError("these ledgers are segments already, from another epoch")
+            await tx.hold(self._receipt(self._label(attached.labels)))  # the first publisher's may be unconfirmed
             return Published(already=True, streams=attached.spans)
         if request.supersede:
             await self._supersede(tx, attached, locked, force=request.force)
@@ -313,16 +344,20 @@ class Publisher:
         if sink is not None:
             marker = self._new_marker(request, sink, run, attached.spans, now_ms)
             store_marker(tx, sink.path, marker)
-        if run is not None:
+        if run is not None:  # the commit fails if the garbage collector has ended the run or deleted a token
             take_run(tx, run)
             take_tokens(tx, run.path, _staged_ids(request.drafts))
 
         operations = await tx.operations()
-        is_short = len(operations) <= OPERATIONS_PER_SEGMENT * SEGMENTS_PER_TRANSACTION
-        if is_short and tx.limits.fits(operations):
-            label = replace(self._label(attached.labels, sink, marker), overwrites=request.supersede or None)
-            await tx.hold(self._receipt(label, request.drafts))
+        is_within_own_limit = len(operations) <= OPERATIONS_PER_SEGMENT * SEGMENTS_PER_TRANSACTION
+        if is_within_own_limit and tx.limits.fits(operations):
+            label = self._label(attached.labels, sink, marker)
+            if request.supersede:
+                label = replace(label, overwrites=True)
+            await tx.hold(self._receipt(label, request.drafts))  # stored now, and confirmed after the commit
             return Published(already=False, streams=attached.spans)
+
+        # It is too large. Parts become visible one by one, so they cannot supersede atomically, and they need a marker.
         if request.supersede:
             raise RecordTooLarge(
                 f"{', '.join(attached.spans)}: the old segments cannot be truncated in the publishing transaction: "
@@ -330,7 +365,7 @@ class Publisher:
             )
         if sink is None or marker is None:
             raise RecordTooLarge("too many segments for one transaction: pass a key with a sink and an epoch")
-        tx.discard()
+        tx.discard()  # the changes above have only served to validate and measure the publish
         await self._commit_parts(tx, request.drafts, sink, marker, run, attached.labels)
         return None
 
@@ -344,46 +379,76 @@ class Publisher:
         has_marker: bool = False,
         is_committed: bool = False,
     ) -> _Attached:
-        """Recover the streams and append the drafts as segments, unless they are segments already.
+        """Make `tx` append the drafts to their streams as segments, and return the numbers and labels of those.
 
-        - `has_marker`: the sink's marker detects a repeated publish.
-        - `is_committed`: this is a part of a committed publish, which limits can no longer refuse.
+        If an earlier publish has appended them all, return those segments instead, with `were_there` set. A publish
+        is atomic, so finding them in only some of the streams raises `IncorrectParameterError`.
+
+        - `has_marker`: the caller has checked in the sink's marker that this batch is not a repetition.
+        - `is_committed`: the drafts are one part of a publish that is already committed.
         """
-        added = _Attached()
-        found = _Attached(were_there=True)
+        appended = _Attached()
+        existing = _Attached(were_there=True)
         for name, stream_drafts in sorted(drafts.items()):
-            stream, lock = locked[name]
-            description = await stream.settings.describe(stream.records)
-            store = stream.segments.owned(lock)
-            if has_marker and all(draft.staged for draft in stream_drafts):
-                store.read_only_newest(len(stream_drafts))  # the marker and the tokens detect a repeated publish
-            await recover_stream(store, now_ms)
-            state = await store.load()
+            in_stream = await self._attach_to_stream(
+                tx, stream_drafts, locked[name], now_ms, has_marker=has_marker, is_committed=is_committed
+            )
+            group = existing if in_stream.were_there else appended
+            group.spans[name] = in_stream.span
+            group.labels.append(in_stream.label)
 
-            existing_span = already_there(state, stream_drafts)
-            if existing_span is not None:
-                _, last_number = existing_span
-                last_segment = next(segment for segment in state.segments if segment.last_number >= last_number)
-                found.spans[name] = existing_span
-                found.labels.append(description.with_segments(as_written(last_segment, last_number)))
-                continue
-
-            if not is_committed:
-                store.check_capacity(len(stream_drafts))
-            await store.attach(tx, place(state, stream_drafts, now_ms, decided=is_committed))
-            predecessor = state.segments[-1] if state.segments else None
-            added.spans[name] = store.attached[0].number, store.attached[-1].number
-            added.labels.append(description.with_segments(predecessor, *store.attached))
-
-        if found.spans and added.spans:
-            names = ", ".join(found.spans)
+        if existing.spans and appended.spans:
+            names = ", ".join(existing.spans)
             raise IncorrectParameterError(f"the ledgers for {names} are segments already, the others not")
-        return found if found.spans else added
+        return existing if existing.spans else appended
+
+    async def _attach_to_stream(
+        self,
+        tx: TreeTransaction,
+        drafts: Sequence[SegmentDraft],
+        locked: _Locked,
+        now_ms: int,
+        *,
+        has_marker: bool,
+        is_committed: bool,
+    ) -> _AttachedToStream:
+        """Make `tx` append drafts to one stream, unless they are its segments already. Return the segments' numbers
+        and the stream's label in either case. `_attach` describes the flags."""
+        stream, lock = locked
+        label = await stream.settings.describe(stream.records)
+        store = stream.segments.owned(lock)
+        # A staged ledger cannot be published twice, because its token is then gone. With the marker's check as well,
+        # there is no need to search the whole segment list for these ledgers.
+        if has_marker and all(draft.staged for draft in drafts):
+            store.read_only_newest(len(drafts))
+        await recover_stream(store, now_ms)  # completes any open segment, since the new ones must follow it
+        state = await store.load()
+
+        existing_span = already_there(state, drafts)
+        if existing_span is not None:
+            _, last_number = existing_span
+            # A merge may have absorbed that segment since. The label has it as it was published.
+            holder = next(segment for segment in state.segments if segment.last_number >= last_number)
+            last_published = as_written(holder, last_number)
+            return _AttachedToStream(existing_span, label.with_segments(last_published), were_there=True)
+
+        # A committed publish must finish. So it ignores the limit on segments, and `place` increases txids that are too
+        # low instead of refusing them.
+        if not is_committed:
+            store.check_capacity(len(drafts))
+        new_segments = place(state, drafts, now_ms, decided=is_committed)
+        await store.attach(tx, new_segments)  # leaves their final metadata in `store.attached`
+        predecessor = state.segments[-1] if state.segments else None
+        span = store.attached[0].number, store.attached[-1].number
+        return _AttachedToStream(span, label.with_segments(predecessor, *store.attached), were_there=False)
 
     async def _supersede(
         self, tx: TreeTransaction, attached: _Attached, locked: Mapping[str, _Locked], *, force: bool
     ) -> None:
-        """Truncate the records that the streams had before. Without `force`, all subscribers must have read them."""
+        """Make `tx` truncate each stream's records before its first new segment.
+
+        If a subscriber has not acknowledged them all, raise `UnsafeOperationError`, or with `force` only warn.
+        """
         for name, (first_number, _) in sorted(attached.spans.items()):
             stream = locked[name].stream
             first_position = DLSN(first_number, 0, 0)
@@ -396,16 +461,17 @@ class Publisher:
     def _new_marker(
         self, request: _Request, sink: _Sink, run: Run | None, spans: Mapping[str, tuple[int, int]], now_ms: int
     ) -> Marker:
+        """Return the marker that records this publish as done. `spans` has each stream's first and last new segment."""
         assert request.key is not None
         return Marker(
             epoch=request.key.epoch,
-            run=self.new_run(),
+            run=self.new_run(),  # identifies this attempt, and names the run of its parts if it needs any
             staged=None if run is None else run.name,
             fingerprint=request.key.fingerprint,
             query=request.key.query,
             streams=spans,
             time=now_ms,
-            targets=extended(sink.marker, spans),
+            targets=extended(sink.marker, spans),  # the streams of all the sink's batches, including this one
         )
 
     # --- receipts ---
@@ -419,9 +485,12 @@ class Publisher:
 
     @asynccontextmanager
     async def _receipt(self, label: Label, drafts: Drafts | None = None, *, pinned: bool = True) -> AsyncIterator[None]:
-        """Store a receipt for what the block commits, with as many replicas as the safest of the streams has.
+        """Store a receipt with this label before the block, and confirm it if the block succeeds.
 
-        A `pinned` receipt stays as long as it describes the sink's latest publish.
+        The receipt is replicated like the stream with the highest ack quorum, so that it is as durable as the records.
+
+        - `drafts`: their ledgers are added to the label. If the label has no streams, theirs decide the replication.
+        - `pinned`: keep the receipt for as long as it describes the sink's latest publish.
         """
         context = self._context
         drafts = drafts or {}
@@ -438,8 +507,10 @@ class Publisher:
             async with context.receipts(safest).around(label, pin):
                 yield
         else:
+            # A batch without streams must succeed without bookies, and can be repeated without harm. So its receipt
+            # is stored afterwards, and only if that is possible.
             yield
-            with suppress(BookKeeperError):  # an empty epoch needs no bookies, and can be repeated without harm
+            with suppress(BookKeeperError):
                 receipts = await context.default_receipts()
                 await receipts.store(label, pin)
 
@@ -448,27 +519,38 @@ class Publisher:
         return known or LedgerLabel.of(await self._ledgers.metadata(draft.ledger_id))
 
     def _pin(self, label: Label) -> list[str]:
-        """Return the path of the label's sink, and the run that its marker names while this is its latest publish."""
-        marker_text = label.marker or label.follows
+        """Return the pin for a label's receipt: a record's path and a text, or an empty list if it has no sink.
+
+        A receipt stays while that record contains that text. Here they are the sink's record and the marker's run id,
+        which the sink's next publish replaces.
+        """
+        marker_text = label.marker or label.follows  # the label from `confirm` has only the marker that was found
         if not label.sink or not marker_text:
             return []
         path = sink_path(self._namespace, label.sink)
         return [path, decode_marker(marker_text.encode(), path).run]
 
     async def confirm(self, sink: str, marker: Marker) -> None:
-        """Store a receipt for a publish that another attempt has committed. Call this before acknowledging it.
+        """Store a receipt which proves to a restore that the publish in `marker` was committed.
 
-        Only the first one is pinned, because an idle ingest job confirms the same publish at each start.
+        Call this before acknowledging a publish that another attempt has committed. That attempt may have died before
+        confirming its own receipt, which then shows only that the publish may have happened.
         """
         if not marker.streams:
-            return
+            return  # it has added no segments that a restore could lose
         path = sink_path(self._namespace, sink)
-        is_first = not await is_confirmed(self._tree, path, marker.run)
-        label = replace(self._label([]), sink=sink, follows=encode_marker(marker).decode())
-        streams_without_drafts: Drafts = dict.fromkeys(marker.streams, ())
-        async with self._receipt(label, streams_without_drafts, pinned=is_first):
-            pass
-        if is_first and marker.state is State.DONE:
+        # Pin only one confirmation per publish. An idle ingest job confirms the same publish at each start, and pinned
+        # receipts would pile up.
+        needs_pin = not await is_confirmed(self._tree, path, marker.run)
+
+        # The label describes no change. Its `follows` says that this marker was found in the store.
+        label = replace(self._label(streams=[]), sink=sink, follows=encode_marker(marker).decode())
+        streams_without_drafts: Drafts = dict.fromkeys(marker.streams, ())  # they decide the receipt's replication
+        async with self._receipt(label, streams_without_drafts, pinned=needs_pin):
+            pass  # there is nothing to commit between storing the receipt and confirming it
+
+        # Make `is_confirmed` true from now on, unless parts remain: the final marker then needs a pinned receipt too.
+        if needs_pin and marker.state is State.DONE:
             await note_confirmed(self._tree, path, marker.run)
 
     # --- publishing in parts ---
@@ -482,7 +564,11 @@ class Publisher:
         staging_run: Run | None,
         streams: Sequence[StreamLabel],
     ) -> None:
-        """Store the drafts as parts in a new run, and commit a marker that lets any client publish those."""
+        """Store the drafts as parts in a new run, and make `tx` commit a marker that lets any client publish those.
+
+        `tx` adds no segments. It takes (ends) the new run and the staging run, so that the garbage collector can no
+        longer abandon them.
+        """
         parts_run = run_path(sink.path, marker.epoch, marker.run)
         await begin_run(self._tree, parts_run, marker.query, marker.time)
         self._own_drafts = {draft: draft for draft in _flatten(drafts)}
@@ -497,10 +583,14 @@ class Publisher:
             take_run(tx, staging_run)
         streams_without_segments = [replace(stream, segments=[]) for stream in streams]
         label = self._label(streams_without_segments, sink, unfinished)
-        await tx.hold(self._receipt(replace(label, parts=[part.decode() for part in parts]), drafts))
+        label = replace(label, parts=[part.decode() for part in parts])
+        await tx.hold(self._receipt(label, drafts))  # stored now, and confirmed after the commit
 
     def _encode_parts(self, drafts: Drafts, run: str) -> list[bytes]:
-        """Split drafts into parts that each fit one transaction, as JSON lists of stream names with a draft each."""
+        """Split drafts into parts that each fit one transaction. A part is a JSON list of [stream name, draft] pairs.
+
+        The part size is the largest of a few candidates at which the first part fits.
+        """
         rows = []
         for name, stream_drafts in sorted(drafts.items()):
             rows += [(name, draft.to_json()) for draft in stream_drafts]
@@ -519,6 +609,7 @@ class Publisher:
             return await self._publish_parts(sink, locks)
 
     async def _publish_parts(self, sink: str, locks: _StreamLocks) -> bool:
+        """Publish a sink's remaining parts one by one, and return whether there were any."""
         had_parts = False
         while await self._publish_part(sink, locks):
             had_parts = True
@@ -529,11 +620,16 @@ class Publisher:
         return await self._transact(partial(self._append_part, sink, locks))
 
     async def _append_part(self, sink_name: str, locks: _StreamLocks, tx: TreeTransaction) -> bool:
+        """Make `tx` append a sink's next part and advance its marker. Return False if no part is left.
+
+        Raises `Conflict`, which makes the transaction start again, if another client has published that part meanwhile.
+        """
         sink = await self._read_sink(tx, sink_name)
         marker = sink.marker
         if marker is None or marker.state is State.DONE:
             return False
-        drafts = await self._read_part(run_path(sink.path, marker.epoch, marker.run), marker.next)
+        parts_run = run_path(sink.path, marker.epoch, marker.run)
+        drafts = await self._read_part(parts_run, number=marker.next)
         locked = await locks.acquire(drafts)
         async with locks.restarting():
             attached = await self._attach(tx, drafts, locked, self._runtime.wall_ms(), is_committed=True)
@@ -542,9 +638,11 @@ class Publisher:
 
         advanced = _after_part(marker, attached.spans)
         store_marker(tx, sink.path, advanced)
-        if marker.staged is not None:
-            take_tokens(tx, run_path(sink.path, marker.epoch, marker.staged), _staged_ids(drafts))
-        await tx.hold(self._receipt(self._label(attached.labels, sink, advanced), drafts))
+        if marker.staged is not None:  # the garbage collector deletes the ledgers whose tokens remain
+            staging_run = run_path(sink.path, marker.epoch, marker.staged)
+            take_tokens(tx, staging_run, _staged_ids(drafts))
+        label = self._label(attached.labels, sink, advanced)
+        await tx.hold(self._receipt(label, drafts))  # stored now, and confirmed after the commit
         return True
 
     async def _read_part(self, run: str, number: int) -> Drafts:
@@ -557,7 +655,8 @@ class Publisher:
         try:
             for name, fields in json.loads(node.data):
                 stored = SegmentDraft.from_json(fields)
-                drafts.setdefault(name, []).append(self._own_drafts.get(stored, stored))
+                draft = self._own_drafts.get(stored, stored)  # prefer the original, which still has its `max_time`
+                drafts.setdefault(name, []).append(draft)
         except (ValueError, TypeError) as error:
             raise StreamMetadataError(f"{path} has no drafts: {error}") from None
         return drafts
@@ -570,9 +669,10 @@ def _marker_in(node: Node, path: str) -> Marker | None:
 def _after_part(marker: Marker, spans: Mapping[str, tuple[int, int]]) -> Marker:
     """Return a marker as it is after its next part has added these first and last segments to the streams."""
     streams = dict(marker.streams)
-    for name, span in spans.items():
-        earliest_span = marker.streams.get(name, span)
-        streams[name] = earliest_span[0], span[1]
+    for name, (first_number, last_number) in spans.items():
+        if name in marker.streams:  # an earlier part has added the stream's first segment
+            first_number, _ = marker.streams[name]
+        streams[name] = first_number, last_number
     next_part = marker.next + 1
     state = State.DONE if next_part == marker.parts else State.PUBLISHING
     return replace(marker, next=next_part, state=state, streams=streams)
