@@ -29,7 +29,7 @@ class ArchiveCursor:
         """
         found: list[StoredRecords] = []
         size = 0
-        while not found or size < max_bytes:
+        while not found or size < max_bytes:  # at least one entry, even if `max_bytes` is 0
             records = await self._next_entry()
             if records is None:
                 break
@@ -39,6 +39,7 @@ class ArchiveCursor:
         return found
 
     async def _next_entry(self) -> StoredRecords | None:
+        """Return the records of the next entry, starting with those that were put back. None at the end of the file."""
         if self._unread:
             return self._unread.popleft()
         entry = await anext(self._entries, None)
@@ -66,7 +67,10 @@ class ArchiveCursors:
         return self._cursors.pop((ledger_id, offset), None)
 
     async def put(self, ledger_id: int, offset: int, cursor: ArchiveCursor) -> None:
-        """Keep a cursor. It replaces one at the same offset, or the least recently used one if there are too many."""
+        """Keep a cursor for the read that continues at `offset`.
+
+        It replaces one at the same offset, or else the least recently used one if there are too many. That is closed.
+        """
         replaced = self._cursors.pop((ledger_id, offset), None)
         self._cursors[ledger_id, offset] = cursor
         if len(self._cursors) > MAX_CURSORS:
@@ -78,7 +82,7 @@ class ArchiveCursors:
         """Close the cursors that have not moved since the previous call."""
         old_keys = self._keys_at_last_check
         self._keys_at_last_check = list(self._cursors)
-        for key in old_keys:
+        for key in old_keys:  # a cursor that has moved is stored under another offset by now
             cursor = self._cursors.pop(key, None)
             if cursor is not None:
                 await cursor.close()

@@ -31,5 +31,6 @@ async def refuse_old_brokers(namespace: Streams) -> None:
 
 async def exclude_old_brokers(namespace: Streams) -> None:
     """Keep brokers of release 0.6.0 and earlier from ever starting. Raises `OldBrokerError` if one runs already."""
+    # Store the record that stops them first, so that none can start after the check.
     await namespace.context.tree.make(f"{brokers_directory(namespace.path)}/{EXCLUSION}")
     await refuse_old_brokers(namespace)

@@ -8,6 +8,9 @@ A long segment list is loaded only at both ends, so that a takeover does not cos
 for an offset in the omitted middle loads more. While the list only grows, its old end is not loaded again.
 
 Offsets that are missing after offloaded records are *lost*. A read passes them, like those that compaction has removed.
+
+A segment's `sequence_id` is the Kafka offset of its first record. The flag `PRODUCER_STATE` in its `status` shows that
+a broker wrote it. A merged segment stands for the original segments from its `number` to its `last_number`.
 """
 
 from __future__ import annotations
@@ -55,6 +58,9 @@ MAX_READ_ENTRIES = 4096
 CONCURRENT_SIZES = 16
 MAX_OFFSET = 1 << 63
 
+_NEVER_READ = -1
+"""In place of a ledger id: whether the stream's records have keys has not been read yet."""
+
 Repeat = Callable[[str, Callable[[], Awaitable[object]], float], Coroutine[None, None, None]]
 """Runs a named step until it is cancelled, so many seconds apart, and retries it after errors."""
 
@@ -74,7 +80,7 @@ class CompletedSize(NamedTuple):
 
     size: int
     newest_segment: int
-    """The highest number among those segments, or -1."""
+    """The highest number among those segments, or -1 if there are none."""
 
 
 class _Tailing(NamedTuple):
@@ -128,9 +134,10 @@ class PartitionLog:
         self._first: SegmentMetadata | None = None
         """The segment that `start` was computed from."""
         self._start_is_exact = True
+        """False if `_first` is partly truncated and could not be read. `start` may then be too low."""
         self._compacted_end = 0
         """Compaction may have removed records below this offset."""
-        self._codec_read_at = -1
+        self._codec_read_at = _NEVER_READ
         """The newest segment's ledger id when `keyed` was last read."""
         self._lost: list[range] = []
         """The lost offsets that reads have found."""
@@ -142,9 +149,10 @@ class PartitionLog:
         self._list_version = 0
         """Rises whenever the segment list may have changed."""
         self._sized_version = -1
-        """The `_list_version` for which `_completed_size` is valid."""
-        self._completed_size = CompletedSize(0, -1)
+        """The `_list_version` for which `_completed_size` is valid. At first it matches none."""
+        self._completed_size = CompletedSize(size=0, newest_segment=-1)
         self._ledger_sizes: dict[int, int] = {}
+        """The lengths in bytes that were read from the metadata of ledgers, by ledger id."""
 
     @property
     def stream(self) -> Stream:
@@ -161,7 +169,10 @@ class PartitionLog:
 
     @property
     def native_from(self) -> int:
-        """The first offset of the open segment that is being tailed, which has no transactions; else `MAX_OFFSET`."""
+        """The offset from which a native writer's open segment holds the records, or `MAX_OFFSET` if none is tailed.
+
+        Such a segment has no Kafka transactions.
+        """
         if self._tailing is None or not self.segments:
             return MAX_OFFSET
         newest = self.segments[-1]
@@ -196,18 +207,22 @@ class PartitionLog:
         self._list_version += 1
         refreshed = self._refreshed
         if refreshed is None or only_appended(refreshed, watched):
-            await self._update(watched)
-        elif not watched or not is_same_list(watched, refreshed):
-            await self._update()  # either list may be the newer one, so ask the store
+            await self._update(watched)  # no `refresh` has run, or the watch's list continues its result
+        else:
+            # Two empty lists prove nothing, because a failed `refresh` also leaves an empty one.
+            is_already_applied = bool(watched) and is_same_list(watched, refreshed)
+            if not is_already_applied:
+                await self._update()  # either list may be the newer one, so ask the store
         self._refreshed = None
 
     async def refresh(self, recovered: Sequence[SegmentMetadata] = ()) -> None:
         """Reload the partition's segment list and offset range, including a non-Kafka writer's open segment.
 
-        - `recovered`: the list of a writer that has just opened. It saves the listing if it continues the known list.
+        - `recovered`: the segments that a writer has found on opening the stream. If they continue the known list,
+          they are used instead of listing the store.
         """
         async with self._refreshing:
-            self._refreshed = ()
+            self._refreshed = ()  # stays empty if the update fails, which makes `_apply_watched` ask the store
             if only_appended(self.ledger_segments, recovered):
                 await self._update(recovered)
             else:
@@ -215,21 +230,27 @@ class PartitionLog:
             self._refreshed = self.ledger_segments
 
     async def _update(self, given: Sequence[SegmentMetadata] | None = None) -> None:
-        """Update the segments and the offset range from the `given` list, or from the store if there is none."""
+        """Update the segments and the offset range from the `given` list, or from the store if there is none.
+
+        Sets `lost_records` if the store lacks records below the high watermark. The caller holds `_refreshing`.
+        """
         stream = await self.load_stream()
         was_loaded = self.loaded
         old_start = self.start
         old_end = self.end
-        old_newest = self.segments[-2:]
+        old_newest = self.segments[-2:]  # a roll changes two segments
 
         listed = await stream.history.store.listed(NEWEST) if given is None else given
         may_reuse_old_end = given is not None and only_appended(self.ledger_segments, listed)
-        found, ends = await self._with_oldest_segments(listed, may_reuse_old_end)
-        segments = with_offsets(found)
-        if has_gap(segments) and _lacks_records(segments, self.segments, old_end):  # they may be in the omitted middle
-            segments = with_offsets(await stream.history.segments())
+        joined, ends = await self._with_oldest_segments(listed, may_reuse_old_end)
+        segments = with_offsets(joined)
+
+        # Before declaring records lost, rule out that the list is incomplete or out of date.
+        omits_middle = has_gap(segments)
+        if omits_middle and _lacks_records(segments, self.segments, old_end):
+            segments = with_offsets(await stream.history.segments())  # the whole list
         if not self.lost_records and _lacks_records(segments, self.segments, old_end):
-            if given is not None:  # that list may be older than the last append
+            if given is not None:  # that list may be older than the last append, so start again from the store
                 await self._update()
                 return
             self.lost_records = True
@@ -238,28 +259,32 @@ class PartitionLog:
         await self._catch_up_with_epoch(segments)
         await self._update_start(segments)
         native_segment = _open_native_segment(segments)
-        if native_segment is not None or self._codec_read_at != -1:
+        has_loaded_codec = self._codec_read_at != _NEVER_READ
+        if native_segment is not None or has_loaded_codec:
             await self._load_codec(segments)  # now, so that consumers continue while the metadata store is down
 
         self._set_segments(segments, listed)
         self._ends = ends
         if self.loaded and self.transactional:
-            self._on_change()  # at once, so that no undecided record passes for a stable one
+            # Notify before the next await, so that no record of an open transaction passes for a stable one.
+            self._on_change()
         self._watch_truncation()
         await self._tail(native_segment)
         self.loaded = True
-        if not was_loaded or self.start != old_start or segments[-2:] != old_newest:
+        has_changed = self.start != old_start or segments[-2:] != old_newest
+        if has_changed or not was_loaded:
             self._on_change()
 
     async def _with_oldest_segments(
         self, listed: Sequence[SegmentMetadata], may_reuse_old_end: bool
     ) -> tuple[Sequence[SegmentMetadata], Sequence[SegmentMetadata]]:
-        """Add the stream's oldest segments to a listing of its newest ones, from memory or from the store.
+        """Add the stream's oldest segments to a listing of its newest ones.
 
-        Return the joined list, and the last such list that came from the store.
+        They come from `_ends` if `may_reuse_old_end` is set and that list is recent enough, and else from the store.
+        Returns two lists: the joined one, and the one that the caller stores in `_ends` if its update succeeds.
         """
         known_ends = self._ends
-        self._ends = ()  # in case this update fails
+        self._ends = ()  # if this update fails, the next one must not reuse a list that may be out of date
         if may_reuse_old_end:
             joined = _continued(known_ends, listed)
             if joined:
@@ -269,14 +294,20 @@ class PartitionLog:
 
     async def _catch_up_with_epoch(self, segments: Sequence[SegmentMetadata]) -> None:
         """Reload the broker's leader epoch if a new segment was written in a later one."""
-        if self.loaded and segments[-1:] == self.segments[-1:]:
+        newest_is_unchanged = self.loaded and segments[-1:] == self.segments[-1:]
+        if newest_is_unchanged:
             return
-        if any(epoch_of(each.ledger_id) > self._epoch.value for each in segments[-2:]):
+        # A segment's epoch is in the high bits of its ledger id, which grow after a restore of the metadata.
+        has_later_epoch = any(epoch_of(segment.ledger_id) > self._epoch.value for segment in segments[-2:])
+        if has_later_epoch:
             await self._epoch.synchronise()
 
     def _set_segments(self, segments: list[SegmentMetadata], listed: Sequence[SegmentMetadata]) -> None:
-        if listed != self.ledger_segments or segments[:1] != self.segments[:1]:
-            self._list_version += 1
+        """Store new values of `segments` and of `ledger_segments` (`listed`), and the offsets that follow from them."""
+        newest_have_changed = listed != self.ledger_segments
+        oldest_has_changed = segments[:1] != self.segments[:1]  # `listed` omits the start of a long list
+        if newest_have_changed or oldest_has_changed:
+            self._list_version += 1  # invalidates the cached size
         self.segments = segments
         self.ledger_segments = listed
         self._compacted_end = _compacted_end(segments)
@@ -284,19 +315,24 @@ class PartitionLog:
             self.end = max(self.end, end_offset(segments[-1]))
 
     async def _load_codec(self, segments: Sequence[SegmentMetadata]) -> None:
-        """Reload whether the stream's records have keys. Reads once per segment, as changes apply only to new ones."""
+        """Update `keyed` from the stream's settings, unless that was done since the newest of these segments began.
+
+        Once per segment is enough, because a changed setting applies only to new segments.
+        """
         if segments and segments[-1].ledger_id != self._codec_read_at:
             keyed = await self.stream.history.keyed()
-            await self.stream.segments.check_identity()  # a renamed or deleted stream has taken its settings with it
+            # Raises if the stream was renamed or deleted. Its settings went with it, so `keyed` could be wrong.
+            await self.stream.segments.check_identity()
             self.keyed = keyed
             self._codec_read_at = segments[-1].ledger_id
 
     # --- the start of the log ---
 
     async def _update_start(self, segments: Sequence[SegmentMetadata]) -> None:
-        """Raise the log start offset if the oldest retained segment has changed.
+        """Advance the log start offset if the oldest retained segment has changed.
 
-        A partly truncated segment must be read for that. If it is unreadable, its first offset is used for now.
+        In a partly truncated segment, finding that offset can take a read of its ledger. If that fails, the segment's
+        first offset is used until `check_not_deleted` corrects it, so that the other segments stay readable.
         """
         retained = (each for each in segments if each.truncation is not Truncation.TRUNCATED)
         first = next(retained, None)
@@ -307,7 +343,7 @@ class PartitionLog:
             self._start_is_exact = True
         except (BKError, CorruptEntryError) as error:
             if first is None or isinstance(error, MetadataUnavailableError):
-                raise
+                raise  # the cause is not an unreadable segment
             text = "%s: its oldest segment %d is unreadable, but the others work: %s"
             log.warning(text, self.name, first.number, error)
             start = first.sequence_id
@@ -316,31 +352,44 @@ class PartitionLog:
         self._first = first
 
     async def check_not_deleted(self, segment: SegmentMetadata, offset: int) -> None:
-        """Raise `StreamStateError` if an offset of this segment is below the log start offset."""
+        """Raise `StreamStateError` if an offset of this segment is below the log start offset.
+
+        If that offset is only an estimate, because this partly truncated segment was unreadable, compute it first.
+        """
         if not self._start_is_exact and segment.truncation is Truncation.PARTLY:
             start = await start_offset(self.stream.history, [segment])
             self.start = max(self.start, start)
-            self._start_is_exact = segment == self._first
+            self._start_is_exact = segment == self._first  # another version of it may be truncated differently
         if offset < self.start:
             raise StreamStateError(f"offset {offset} was deleted while it was being read")
 
     def is_as_written(self, offset: int) -> bool:
-        """Return whether no record from an offset on is removed, so that a cached copy may be served."""
+        """Return whether a cached copy of the records from a retained offset on may be served.
+
+        That is so unless compaction, or a truncation whose extent is not known yet, may have removed some of them.
+        """
         if offset < self._compacted_end:
             return False
         if self._start_is_exact or self._first is None:
             return True
-        return offset >= end_offset(self._first)  # an unknown part of that segment is truncated
+        return offset >= end_offset(self._first)  # an unknown part of the oldest segment is truncated
 
     def _watch_truncation(self) -> None:
-        """Start watching the truncation point if the partition is offloaded. No listing shows that files expire."""
-        if self._closed or self._watching_truncation is not None or not self.stream.offloads.was_listed:
+        """Start watching the stream's truncation point if the partition is offloaded, unless that runs already.
+
+        The expiry of offloaded files moves that point but not the segment list, so `follow` does not notice it.
+        """
+        if self._closed or self._watching_truncation is not None:
+            return
+        is_offloaded = self.stream.offloads.was_listed
+        if not is_offloaded:
             return
         self._watching_truncation = TaskScope(self._context.runtime, f"truncation of {self.name}")
         watching = self._repeat(f"watching {self.name}", self._refresh_on_truncation, 1.0)
         self._watching_truncation.spawn(watching, name="watch")
 
     async def _refresh_on_truncation(self) -> None:
+        """Reload the log now and whenever the stream's truncation point changes. Runs until it is cancelled."""
         path = self.stream.paths.truncation(self.stream.records.incarnation)
         async with aclosing(self._context.tree.watch(path)) as changes:
             async for _ in changes:
@@ -361,24 +410,28 @@ class PartitionLog:
         if segment is None:
             await self._stop_tailing()
             return
-        if self._tailing is not None and self._tailing.ledger_id != segment.ledger_id:
+        follows_another_segment = self._tailing is not None and self._tailing.ledger_id != segment.ledger_id
+        if follows_another_segment:
             await self._stop_tailing()
         if self._tailing is None and not self._closed:
             tasks = TaskScope(self._context.runtime, f"tail of {self.name}")
             self._tailing = _Tailing(segment.ledger_id, tasks)
             tasks.spawn(self._repeat(f"tailing {self.name}", partial(self._poll, segment), 1.0), name="poll")
+            # If the writer dies, this task recovers the segment, which makes its last records visible.
             tasks.spawn(self.stream.abandoned().follow(), name="abandoned")
-        with suppress(NoSuchEntryError, NoSuchLedgerError):
+
+        # Read the current end now, so that the caller sees it without waiting for `_poll`.
+        with suppress(NoSuchEntryError, NoSuchLedgerError):  # the ledger may still be empty
             ledger = await self.open_ledger(segment)
             self._advance_to_entry(segment, await ledger.read_last_entry())
 
     async def _poll(self, segment: SegmentMetadata) -> None:
         """Advance the high watermark as the entries of an open segment are confirmed. Runs until it is cancelled."""
         async with await self.stream.segments.open(segment) as ledger:
-            entries = ledger.tail(max(ledger.last_add_confirmed, 0))
+            entries = ledger.tail(max(ledger.last_add_confirmed, 0))  # that is -1 while no entry is confirmed
             async with aclosing(entries):
                 async for entry in entries:
-                    if entry.entry_id == ledger.last_add_confirmed:
+                    if entry.entry_id == ledger.last_add_confirmed:  # only the newest entry decides the end
                         self._advance_to_entry(segment, entry)
         await asyncio.Event().wait()  # the ledger is closed; `refresh` ends this task when the segment is completed
 
@@ -392,18 +445,24 @@ class PartitionLog:
             await tailing.tasks.close()
 
     async def is_beyond_unconfirmed_records(self, offset: int) -> bool:
-        """Return whether an offset is past the log's end, even counting records beyond the last add confirmed."""
+        """Return whether an offset is past the log's end, even counting records beyond the last add confirmed.
+
+        Another leader may have served such records, so a consumer can validly ask for the offsets after them.
+        """
         await self.refresh()
         if offset <= self.end:
             return False
         if not self.segments or self.segments[-1].completed:
             return True
-        segment = self.segments[-1]
+        open_segment = self.segments[-1]
         newest = self.ledger_segments[-1]
-        roll_is_unfinished = newest.number > segment.number  # as a restore can leave it
-        if roll_is_unfinished and await self._reaches(newest, newest.sequence_id + 1):
-            return False  # the newest segment has records, which get their offsets only by recovery
-        return not await self._reaches(segment, offset)
+        # A restore can leave a second open segment. `segments` omits it, because its offsets are not known yet.
+        roll_is_unfinished = newest.number > open_segment.number
+        if roll_is_unfinished:
+            newest_has_records = await self._reaches(newest, newest.sequence_id + 1)
+            if newest_has_records:
+                return False  # they get their offsets only by recovery, and may include this one
+        return not await self._reaches(open_segment, offset)
 
     async def _reaches(self, segment: SegmentMetadata, offset: int) -> bool:
         """Return whether an open segment's records, confirmed or not, extend to an offset above the high watermark."""
@@ -418,10 +477,13 @@ class PartitionLog:
         return self.end if end is None else max(end, self.end)
 
     async def _unconfirmed_end(self, segment: SegmentMetadata, enough: int) -> int | None:
-        """Return the offset after an open segment's records above the high watermark, or None without any. Stops
-        reading at the offset `enough`."""
+        """Return the offset after the last record that the bookies have of an open segment, confirmed or not.
+
+        Returns None if they have no entry beyond the high watermark. The search stops early once the result has reached
+        the offset `enough`.
+        """
         next_entry = 0
-        if self.last_entry.segment == segment.number:
+        if self.last_entry.segment == segment.number:  # skip the entries below the high watermark
             next_entry = self.last_entry.entry + 1
         ledger = await self.open_ledger(segment)
         end = None
@@ -435,7 +497,10 @@ class PartitionLog:
     # --- finding an offset's segment ---
 
     async def segment_with(self, offset: int) -> SegmentMetadata:
-        """Return the segment that holds an offset, or the one before it if the offset is lost."""
+        """Return the segment that holds an offset, or the one before it if the offset is lost.
+
+        Reloads the segment list once if no known segment fits. Raises `StreamStateError` if still none does.
+        """
         segment = await self._known_segment_with(offset)
         if segment is None:
             await self.refresh()
@@ -445,24 +510,29 @@ class PartitionLog:
         return segment
 
     async def _known_segment_with(self, offset: int) -> SegmentMetadata | None:
-        """Like `segment_with`, but return None instead of listing the segments again."""
+        """Return the segment that holds an offset, or the one before it if the offset is lost. Return None if the
+        segment list is too old to tell. Also brings `keyed` up to date."""
+        # Load the codec before choosing a segment, because an open one may be completed during the await. A new segment
+        # may start then too, hence the loop.
         while self.segments and self.segments[-1].ledger_id != self._codec_read_at:
-            await self._load_codec(self.segments)  # first: an open segment may be completed during an await
+            await self._load_codec(self.segments)
         await self._load_omitted(offset)
         segment = self._last_starting_by(offset)
         if segment is None:
             return None
         if segment.completed and offset < end_offset(segment):
             return segment
+        # An open segment has no stored end. It is known to reach the high watermark only if it has the newest record.
         if not segment.completed and segment.number == self.last_entry.segment:
             return segment
-        if self._omitted_at(offset) is not None and await self.lost_offsets_at(offset) is not None:
+        is_between_segments = self._omitted_at(offset) is not None
+        if is_between_segments and await self.lost_offsets_at(offset) is not None:
             return segment
         return None
 
     async def completed_segment_at(self, offset: int) -> SegmentMetadata | None:
         """Return the completed segment that starts exactly at an offset, if one is known."""
-        with suppress(BookKeeperError):  # a read of that offset reports it
+        with suppress(BookKeeperError):  # the segment then counts as unknown, and a read of it reports the error
             await self._load_omitted(offset)
         segment = self._last_starting_by(offset)
         if segment is not None and segment.completed and segment.sequence_id == offset:
@@ -475,35 +545,47 @@ class PartitionLog:
         return self.segments[index - 1] if index else None
 
     def _omitted_at(self, offset: int) -> int | None:
-        """Return the index in `segments` at which the segment with this offset is omitted, or None if it is not."""
+        """If an offset falls into a gap of `segments`, return the index of the segment after the gap, else None.
+
+        The segments of a gap were either not loaded, or are lost.
+        """
         index = bisect_right(self.segments, offset, key=_first_offset)
         if not 0 < index < len(self.segments):
-            return None
+            return None  # a gap has a loaded segment on each side
         before = self.segments[index - 1]
         after = self.segments[index]
         is_omitted = offset >= end_offset(before) and has_gap([before, after])
         return index if is_omitted else None
 
     async def _load_omitted(self, offset: int) -> None:
-        """Add the segment with this offset to `segments` if that omits it, with more of its successors each time."""
+        """If an offset falls into a gap of `segments`, load the segment that holds it, and insert that there.
+
+        About as many of its successors are loaded as the list already has. So the list doubles each time, and a
+        consumer that reads the whole log causes few loads.
+        """
         if self._omitted_at(offset) is None:
             return
         async with self._refreshing:
-            index = self._omitted_at(offset)
+            index = self._omitted_at(offset)  # the list may have changed during the wait for the lock
             if index is None:
                 return
             older = self.segments[:index]
             newer = self.segments[index:]
             found = with_offsets(await self.stream.history.at_sequence_id(offset, ahead=len(self.segments)))
+            number_before_gap = older[-1].last_number
+            number_after_gap = newer[0].number
             between = [
-                each for each in found if older[-1].last_number < each.number and each.last_number < newer[0].number
+                each for each in found if number_before_gap < each.number and each.last_number < number_after_gap
             ]
             self.segments = [*older, *between, *newer]
 
     async def lost_offsets_at(self, offset: int) -> range | None:
-        """Return the range of lost offsets that includes this one, if any. Each is logged when it is first found."""
+        """Return the range of lost offsets that includes this one, or None if the offset is not lost.
+
+        Unless a known range includes it, the stream's ranges are read again. Each new one is remembered and logged.
+        """
         if offset < self.start:
-            return None
+            return None  # it was truncated, not lost
         is_known = any(offset in each for each in self._lost)
         if not is_known:
             for gap in await self.stream.history.gaps():
@@ -519,7 +601,7 @@ class PartitionLog:
             return self._ledger.reader
         reader = await self.stream.segments.open(segment)
         await self._replace_ledger(_OpenLedger(segment, reader))
-        if self._closed:
+        if self._closed:  # `close` may have run during the awaits, and nothing else would close this reader
             await self._replace_ledger(None)
         return reader
 
@@ -533,10 +615,10 @@ class PartitionLog:
     # --- queries ---
 
     async def position_at(self, offset: int) -> DLSN:
-        """Convert an offset in the log's range to a position."""
+        """Convert an offset in the log's range to a position in the stream: a segment, an entry and a slot."""
         await self._load_omitted(offset)
         segments: Sequence[SegmentMetadata] = self.segments
-        if self._omitted_at(offset) is not None:
+        if self._omitted_at(offset) is not None:  # it is still in a gap, so search the whole list
             segments = await self.stream.history.segments()
         return await position_of(self.stream.history, with_offsets(segments), offset)
 
@@ -545,7 +627,11 @@ class PartitionLog:
         return await find_offset_at_time(self.stream.history, self.segments, ms)
 
     async def find_latest_time(self, flushed_txid: int) -> tuple[int, int] | None:
-        """Return the offset and time of the first record with the highest time, given the writer's last txid or 0."""
+        """Return the offset and time of the first record with the highest time, if there is a record.
+
+        Brokers store the highest time so far as a record's txid, so the last txid normally locates that record.
+        `flushed_txid` is the last one of this broker's writer, or 0 without a writer.
+        """
         last_txid = max([flushed_txid, *(each.last_txid for each in self.segments[-2:])])
         return await find_offset_at_latest_time(self.stream.history, self.segments, last_txid)
 
@@ -564,10 +650,13 @@ class PartitionLog:
         return min(epoch_of(segment.ledger_id), self._epoch.value)
 
     async def producer_state(self, now_ms: int) -> tuple[bytes | None, bool]:
-        """Return the snapshot of the idempotent producers' state if there is one, and else whether one may have been
-        deleted. All segments must be completed."""
+        """Load the state of the idempotent producers, which brokers store in their segments. All must be completed.
+
+        Returns `(snapshot, may_be_deleted)`. The snapshot is None if none was found. The flag then says whether one may
+        have been deleted with its segment, as opposed to never written.
+        """
         segments = self.ledger_segments
-        if not _has_broker_segment(segments):
+        if not _has_broker_segment(segments):  # the older ones, which a long list omits, may include one
             segments = await self.all_ledger_segments()
         snapshot = await self.stream.producers.load(segments, now_ms)
         if snapshot is not None:
@@ -575,11 +664,11 @@ class PartitionLog:
         if _has_broker_segment(segments):
             log.info("%s: the producer state was deleted with its segment", self.name)
             return None, True
-        has_deleted_segments = bool(segments) and segments[0].number > 1
+        has_deleted_segments = bool(segments) and segments[0].number > 1  # numbers start at 1
         return None, has_deleted_segments
 
     async def all_ledger_segments(self) -> Sequence[SegmentMetadata]:
-        """Return `ledger_segments` with any older ones that it omits."""
+        """Return the stream's whole list: `ledger_segments`, after any older ones that it omits, from the store."""
         newest = self.ledger_segments
         if not omits_older(newest):
             return newest
@@ -589,7 +678,7 @@ class PartitionLog:
 
     async def completed_size(self) -> CompletedSize:
         """Return the size of the completed segments. The result is cached until the segment list changes."""
-        version = self._list_version
+        version = self._list_version  # before the awaits, so that a change during them invalidates the result
         if version != self._sized_version:
             completed = [each for each in await self.all_ledger_segments() if each.completed]
             newest_segment = completed[-1].last_number if completed else -1
@@ -598,25 +687,39 @@ class PartitionLog:
         return self._completed_size
 
     async def _size_of(self, completed: Sequence[SegmentMetadata]) -> int:
-        """Return the bytes in the ledgers of these segments. Asks the store only for those that it has not seen."""
-        recorded: dict[int | None, int] = {}
-        unrecorded: list[int] = []
+        """Return the total bytes of the ledgers that hold these completed segments.
+
+        Compaction and merging record a ledger's size in the segment's metadata. Any other size must be looked up in
+        the ledger's metadata.
+        """
+        recorded_sizes: dict[int | None, int] = {}  # by ledger id, so that no ledger counts twice
+        ledgers_to_look_up: list[int] = []
         for segment in completed:
+            ledger_id = segment.stored_ledger_id  # None if compaction has left no record, and so no ledger
+            # A fully truncated segment may have lost its ledger already, which only a look-up shows.
             may_be_deleted = segment.truncation is Truncation.TRUNCATED
             if segment.stored_bytes is not None and not may_be_deleted:
-                recorded[segment.stored_ledger_id] = segment.stored_bytes
-            elif segment.stored_ledger_id is not None:
-                unrecorded.append(segment.stored_ledger_id)
+                recorded_sizes[ledger_id] = segment.stored_bytes
+            elif ledger_id is not None:
+                ledgers_to_look_up.append(ledger_id)
+        looked_up_sizes = await self._look_up_sizes(ledgers_to_look_up)
+        return sum(recorded_sizes.values()) + sum(looked_up_sizes.values())
 
-        sizes = {each: self._ledger_sizes[each] for each in unrecorded if each in self._ledger_sizes}
-        self._ledger_sizes = sizes
+    async def _look_up_sizes(self, ledger_ids: Sequence[int]) -> dict[int, int]:
+        """Return the bytes of these closed ledgers by id, from the cache or else from the metadata store.
+
+        A ledger that the store no longer has gets 0. Other ledgers are dropped from the cache, which bounds its size.
+        """
+        cached = self._ledger_sizes
+        sizes = {ledger_id: cached[ledger_id] for ledger_id in ledger_ids if ledger_id in cached}
+        self._ledger_sizes = sizes  # before the reads, so that their results are kept even if one of them fails
 
         async def read_size(ledger_id: int) -> None:
             sizes[ledger_id] = await self._context.ledgers.size(ledger_id)
 
-        unknown = [each for each in unrecorded if each not in sizes]
-        await gather_bounded(read_size, unknown, CONCURRENT_SIZES)
-        return sum(recorded.values()) + sum(sizes.values())
+        uncached = [ledger_id for ledger_id in ledger_ids if ledger_id not in sizes]
+        await gather_bounded(read_size, uncached, CONCURRENT_SIZES)
+        return sizes
 
 
 def end_offset(segment: SegmentMetadata) -> int:
@@ -629,6 +732,7 @@ def _first_offset(segment: SegmentMetadata) -> int:
 
 
 def _offset_after(segment: SegmentMetadata, entry: LedgerEntry) -> int:
+    """Return the offset after an entry's last record. `positions` counts the segment's records from 1."""
     return segment.sequence_id + decode_stored(segment, entry).positions[-1]
 
 
@@ -641,7 +745,8 @@ def _open_native_segment(segments: Sequence[SegmentMetadata]) -> SegmentMetadata
     if not segments:
         return None
     newest = segments[-1]
-    if newest.completed or newest.status & PRODUCER_STATE:
+    is_from_broker = newest.status & PRODUCER_STATE
+    if newest.completed or is_from_broker:
         return None
     return newest
 
@@ -656,8 +761,9 @@ def _followed_by(older: list[SegmentMetadata], newest: Sequence[SegmentMetadata]
 def _continued(earlier: Sequence[SegmentMetadata], newest: Sequence[SegmentMetadata]) -> Sequence[SegmentMetadata]:
     """Return the completed segments of an earlier list, followed by the later ones of `newest`.
 
-    The result is empty if more than one segment has started since, and the caller must then load the whole list. That
-    keeps the list short, and bounds the delay of a truncation of offloaded segments, which no listing shows.
+    An empty result means that the earlier list cannot be used, and the caller must load both ends from the store. That
+    is also so once more than one segment has started since. Reloading then keeps the joined list short, and reveals
+    any truncation of offloaded segments, which a listing of the newest ones does not show.
     """
     if not earlier or not newest:
         return []
@@ -669,12 +775,17 @@ def _continued(earlier: Sequence[SegmentMetadata], newest: Sequence[SegmentMetad
 
 
 def _lacks_records(segments: Sequence[SegmentMetadata], earlier: Sequence[SegmentMetadata], end: int) -> bool:
-    """Return whether a stream has lost records below offset `end` since it had the segment list `earlier`."""
+    """Return whether the list `segments` lacks records that the log had when its list was `earlier`.
+
+    `end` is the high watermark of that time. Records that retention has removed from the start do not count.
+    """
     if not segments:
         return end > 0
-    if segments[-1].completed and end_offset(segments[-1]) < end:
+    ends_too_early = segments[-1].completed and end_offset(segments[-1]) < end
+    if ends_too_early:
         return True
-    for old in earlier[-2:]:  # recovery may have dropped a segment that was open
+    # Recovery may have dropped a segment that was open, and new records may have reused its offsets since.
+    for old in earlier[-2:]:
         had_open_records = not old.completed and old.sequence_id < end
         has_expired = old.sequence_id < segments[0].sequence_id
         if not had_open_records or has_expired:
@@ -686,7 +797,10 @@ def _lacks_records(segments: Sequence[SegmentMetadata], earlier: Sequence[Segmen
 
 
 def _compacted_end(segments: Sequence[SegmentMetadata]) -> int:
-    """Return the offset after the newest segment that compaction has rewritten. Omitted segments count as rewritten."""
+    """Return the offset after the newest segment that compaction or merging has rewritten, or 0 if there is none.
+
+    The segments in a gap of the list are unknown, and so count as rewritten.
+    """
     successor: SegmentMetadata | None = None
     for segment in reversed(segments):
         if successor is not None and has_gap([segment, successor]):

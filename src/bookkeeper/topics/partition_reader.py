@@ -3,6 +3,8 @@
 `read` returns entries of one segment, with all that is needed to decode them. The segment cursor decides where they are
 stored, and which records are visible. The caller converts as many as it wants, and then calls `finish`, so that the
 next read continues at that entry without a search.
+
+A segment's `sequence_id` is the Kafka offset of its first record. A *position* counts a segment's records from 1.
 """
 
 from __future__ import annotations
@@ -62,7 +64,7 @@ class SegmentRead:
     is_sequential: bool = False
     """Whether this read continues a recent one."""
     source: _LedgerRange | ArchiveCursor | None = None
-    """For the reader's own use."""
+    """Where the entries came from, for `finish` and `read_ahead`. None if neither a ledger nor a file was read."""
 
     @property
     def entry_count(self) -> int:
@@ -88,7 +90,7 @@ class PartitionReader:
         """
         log = self._log
         listed = await log.segment_with(offset)
-        if _lacks(listed, offset):
+        if _lacks(listed, offset):  # it may have been deleted before it was offloaded, and consumers skip such offsets
             lost = await log.lost_offsets_at(offset)
             if lost is not None:
                 return SegmentRead(listed, offset, log.epoch_of(listed), log.keyed, skip_to=lost.stop)
@@ -105,13 +107,17 @@ class PartitionReader:
     async def _read_segment(
         self, cursor: SegmentCursor, offset: int, max_bytes: int, stable: int | None
     ) -> SegmentRead:
-        """Read from the ledger or file that the cursor points to."""
+        """Return the entries at an offset from the ledger or file that the cursor points to. Arguments: as for `read`.
+
+        If the record at that offset is aborted, nothing is read, and `skip_to` is the next visible offset.
+        """
         log = self._log
         segment = cursor.stored
-        was_replaced = segment is not cursor.segment
+        was_replaced = segment is not cursor.segment  # by compaction or merging, since the log listed it
         if was_replaced:
             await log.refresh()
-        await log.check_not_deleted(segment, offset)  # truncated records must not pass for compacted ones
+        # Raise for a truncated offset, which the steps below would skip as if compaction had removed it.
+        await log.check_not_deleted(segment, offset)
 
         visibility, stop = await self._committed_records(segment, offset, stable)
         read = SegmentRead(segment, offset, log.epoch_of(segment), log.keyed, visibility, stop)
@@ -133,18 +139,28 @@ class PartitionReader:
     async def _committed_records(
         self, segment: SegmentMetadata, offset: int, stable: int | None
     ) -> tuple[Visibility, int]:
-        """Return which records from an offset on are committed, and the offset at which the read must stop."""
+        """Return which records from an offset on are committed, and the offset at which the read must stop.
+
+        The outcomes of transactions are loaded for a limited range, so the read stops after `PAGE_RECORDS` offsets.
+        If `stable` is None, the consumer also reads uncommitted records: all are visible, and there is no stop.
+        """
+        # `cleaned` is set once compaction has processed the segment, which removes its aborted records.
         may_have_aborted_records = segment.transactional and segment.cleaned is None
         if stable is None or not may_have_aborted_records:
             return ALL_VISIBLE, MAX_OFFSET
         end = min(stable, end_offset(segment)) if segment.completed else stable
         stop = min(end, offset + PAGE_RECORDS)
-        last_entry_end = min(end, stop + PAGE_RECORDS)  # an entry that starts before `stop` has fewer records than that
+        # The last entry starts before `stop`, but may extend beyond it, by less than `PAGE_RECORDS` records.
+        last_entry_end = min(end, stop + PAGE_RECORDS)
         visibility = await self._log.stream.history.decisions.visibility(segment, offset, last_entry_end)
         return visibility, stop
 
     async def finish(self, read: SegmentRead, *, used_entries: int, next_offset: int) -> None:
-        """End a read. Keep the entries that the caller has not used up for the read that starts at `next_offset`."""
+        """End a read, of which the caller has used up the first `used_entries`.
+
+        The other entries, and the place in the ledger or file, are kept for the read that starts at `next_offset`. A
+        file is closed instead if its segment ends there.
+        """
         source = read.source
         if isinstance(source, _LedgerRange):
             next_entry = read.entries[0].entry_id + used_entries
@@ -158,7 +174,10 @@ class PartitionReader:
                 await source.close()
 
     def read_ahead(self, read: SegmentRead, bytes_per_fetch: int) -> None:
-        """Start fetching the ledger entries that follow a read, for a consumer that reads so many bytes at a time."""
+        """Start fetching the ledger entries that follow a read, in the background, for the consumer's next fetch.
+
+        Does nothing if the read did not come from a ledger, or has reached the last readable entry.
+        """
         ledger = read.source
         if not isinstance(ledger, _LedgerRange):
             return
@@ -172,15 +191,18 @@ class PartitionReader:
     # --- ledgers ---
 
     async def _read_ledger(self, read: SegmentRead, cursor: SegmentCursor, max_bytes: int) -> None:
-        """Fill in the entries of a read from the segment's ledger, or from those that were read ahead."""
+        """Fill in the entries of a read from the segment's ledger, or from those that were read ahead.
+
+        Also sets `skip_to` if they are the last of a compacted segment, whose offsets may extend beyond its records.
+        """
         segment = read.segment
         is_compacted = segment.survivors is not None
-        if is_compacted and not segment.stored_records:
+        if is_compacted and not segment.stored_records:  # compaction has removed every record
             read.skip_to = end_offset(segment)
             return
 
         ledger = await self._readable_range(segment)
-        previous = self._ahead.find_end(ledger.ledger_id, read.offset)
+        previous = self._ahead.find_end(ledger.ledger_id, read.offset)  # a read that ended here saves the search
         if previous is None:
             first = await self._find_entry(cursor, ledger, read.offset)
         else:
@@ -197,15 +219,19 @@ class PartitionReader:
             read.skip_to = end_offset(segment)  # compaction has removed the rest
 
     async def _readable_range(self, segment: SegmentMetadata) -> _LedgerRange:
-        """Return the entries of a segment that may be read. In an open segment, those are the acknowledged ones, which
-        can be ahead of its last add confirmed."""
+        """Return a segment's ledger, and the end of the entries that may be read from it.
+
+        An open segment is readable up to the high watermark, which can be ahead of its ledger's last add confirmed.
+        """
         log = self._log
-        has_rolled = not segment.completed and segment.number != log.last_entry.segment  # since it was looked up
+        # If the newest record is in another segment by now, the writer has left this one since it was looked up.
+        has_rolled = not segment.completed and segment.number != log.last_entry.segment
         if has_rolled:
             segment = replace(segment, completed=True)
-        end = log.last_entry.entry + 1
         if segment.completed:
             end = known_end(await log.open_ledger(segment), segment)
+        else:
+            end = log.last_entry.entry + 1
         assert segment.stored_ledger_id is not None
         return _LedgerRange(segment, segment.stored_ledger_id, end)
 
@@ -221,11 +247,12 @@ class PartitionReader:
         is_compacted = segment.survivors is not None
         if is_compacted or offset == segment.sequence_id:
             return await cursor.entry_with(offset)
-        # The cursor would open the ledger again, which takes longer than this search.
+        # Search by interpolation in the ledger that the log has open. The cursor would open it again, which is slower.
         position = offset - segment.sequence_id + 1
-        record_count = segment.records or self._log.end - segment.sequence_id
+        record_count = segment.records or self._log.end - segment.sequence_id  # `records` is 0 while it is open
         entry_ids = range(segment.first.entry, ledger.end)
         read_positions = partial(self._record_positions, segment)
+        # `below` and `above` are the positions just outside these entries, from which the search guesses where to read.
         entry_id, _slot = await find_value(read_positions, entry_ids, position, below=0, above=record_count + 1)
         return entry_id
 
@@ -237,9 +264,10 @@ class PartitionReader:
     # --- offloaded files ---
 
     async def _archive_cursor(self, cursor: SegmentCursor, offset: int) -> ArchiveCursor | None:
-        """Return a position at or shortly before an offset in the segment's file. None means to read its ledger."""
+        """Return a cursor at or shortly before an offset in the segment's offloaded file, or None if the segment is
+        to be read from its ledger."""
         segment = cursor.stored
-        kept = self._archives.take(segment.ledger_id, offset)
+        kept = self._archives.take(segment.ledger_id, offset)  # left open by a read that ended at this offset
         if kept is not None:
             return kept
         if isinstance(cursor.place, ArchivedSegment):
@@ -248,7 +276,10 @@ class PartitionReader:
         return None
 
     async def _read_archive(self, read: SegmentRead, archive: ArchiveCursor, max_bytes: int) -> None:
-        """Fill in the entries of a read from an offloaded file. The file is closed unless that yields any."""
+        """Fill in the entries of a read from an offloaded file.
+
+        If there are any, the file stays open for `finish`. After an error or at its end, it is closed here.
+        """
         position = read.offset - read.segment.sequence_id + 1
         try:
             read.offloaded = await archive.read(position, max_bytes)

@@ -77,8 +77,8 @@ class QuotaAdmin:
         kinds = KINDS if kind is None else (kind,)
         keys = [QuotaKey(user, client_id, each) for each in kinds]
         for key in keys:
-            check_quota(key, None)
+            check_quota(key, limit=None)  # validates only the names and the kind
         stored = await self._store.read()
         if stored.keys().isdisjoint(keys):
             raise NotFoundError("no such quota has exactly this user and client id: see `bookkeeper quota list`")
-        await self._store.change(dict.fromkeys(keys))
+        await self._store.change(dict.fromkeys(keys, None))  # a limit of None removes the quota

@@ -62,11 +62,16 @@ class Quotas:
         return bool(self.limits)
 
     def find(self, kind: str, user: str, client_id: str) -> Quota | None:
-        """Return the most specific quota of a kind. As in Kafka, the user decides first, and then the client id."""
+        """Return the most specific quota of a kind that applies to a client, or None if it is unlimited.
+
+        As in Kafka, the user decides first, and then the client id. For each, a quota with the exact name precedes the
+        default, which precedes a quota that does not name one (None).
+        """
         for stored_user in (user, DEFAULT, None):
             for stored_client_id in (client_id, DEFAULT, None):
                 limit = self.limits.get(QuotaKey(stored_user, stored_client_id, kind))
                 if limit is not None:
+                    # A default gives each user or client id a limit of its own, so the key has the actual names.
                     shared_user = None if stored_user is None else user
                     shared_client_id = None if stored_client_id is None else client_id
                     return Quota(limit, (shared_user, shared_client_id))
@@ -74,7 +79,7 @@ class Quotas:
 
 
 def check_quota(key: QuotaKey, limit: float | None) -> None:
-    """Raise `InvalidQuotaError` unless this limit may be stored, or with None, unless such a quota could exist."""
+    """Raise `InvalidQuotaError` if a quota's key or limit is invalid. If `limit` is None, check only the key."""
     if key.user is None and key.client_id is None:
         raise InvalidQuotaError(f"a quota needs a user, a client id or both; {DEFAULT} names the default for either")
     for name in (key.user, key.client_id):
@@ -87,7 +92,9 @@ def check_quota(key: QuotaKey, limit: float | None) -> None:
     is_number = isinstance(limit, int | float) and not isinstance(limit, bool)
     if not is_number or not 0 < limit < math.inf:
         raise InvalidQuotaError(f"{key.kind} must be a number above 0; to lift the limit, delete the quota")
-    if key.kind != REQUEST_PERCENTAGE and (limit != int(limit) or limit > 2**63):
+    is_byte_rate = key.kind != REQUEST_PERCENTAGE
+    is_valid_byte_count = limit == int(limit) and limit <= 2**63
+    if is_byte_rate and not is_valid_byte_count:
         raise InvalidQuotaError(f"{key.kind} must be a whole number of bytes per second, of at most 2^63")
 
 
@@ -119,7 +126,9 @@ class QuotaList(SharedList[Limits]):
         super().__init__(namespace, "quotas", {})
 
     async def change(self, changes: Changes) -> None:
-        """Apply valid changes atomically, and store a receipt from which a restore repeats them.
+        """Apply changes atomically. The caller has validated them with `check_quota`.
+
+        Then store a receipt: a small ledger from which a restore of older metadata repeats the changes.
 
         Raises `TopicLimitError` and `StreamConflictError`.
         """
@@ -127,16 +136,23 @@ class QuotaList(SharedList[Limits]):
         async def apply(tx: TreeTransaction) -> None:
             old = await self.read_in(tx)
             merged = {**old.value, **changes}
-            await self.write_in(tx, old, {key: float(limit) for key, limit in merged.items() if limit is not None})
+            remaining = {key: float(limit) for key, limit in merged.items() if limit is not None}
+            await self.write_in(tx, old, remaining)
 
-        await self._namespace.context.gate.enter()  # or rolling forward could undo this change
+        # After a restore, wait until older receipts have been repeated, or they could undo this change.
+        await self._namespace.context.gate.enter()
         await transact(self._tree, apply)
+
+        # A restore orders receipts by the record's write id. Read it together with the limits, so that the two match
+        # even if another client has changed the quotas since.
         node, stored = await self.load()
         if node is not None:
             rows = [(*key, stored.value.get(key)) for key in changes]
-            await self._namespace.context.decisions.store(Decision(Action.SETTINGS, quotas=rows, stamp=node.write_id))
+            receipt = Decision(Action.SETTINGS, quotas=rows, stamp=node.write_id)
+            await self._namespace.context.decisions.store(receipt)
 
     def _parse(self, data: bytes) -> Limits:
+        """Decode the stored record. Raises `StreamMetadataError` if it is damaged or has an invalid quota."""
         limits = {}
         with _FORMAT.decoding(data, self.path) as stored:
             for user, client_id, kind, limit in stored.rows:

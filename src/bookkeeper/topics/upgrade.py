@@ -34,7 +34,7 @@ async def check_upgrade(namespace: Streams) -> None:
     """Raise `OldBrokerError` if an older broker is registered, and `StreamMetadataError` if a list is unreadable."""
     await refuse_old_brokers(namespace)
     for shared_list in lists_of(namespace):
-        await shared_list.read()
+        await shared_list.read()  # only to raise if it is unreadable
 
 
 async def upgrade_namespace(namespace: Streams) -> bool:
