@@ -25,7 +25,7 @@ class OpenTransactions:
         self._checks_needed = 2 if follow else 1
         self._next_check = 0.0
         self._times_found: dict[tuple[str, int], int] = {}
-        """By the transaction's stream and first offset."""
+        """How many checks in a row have found each transaction, by its stream and first offset."""
 
     def is_check_due(self, now: float, *, has_more_work: bool) -> bool:
         if self._follow:
@@ -33,10 +33,13 @@ class OpenTransactions:
         return not has_more_work
 
     def record_check(self, found: list[Blockage], now: float, report: TableReport) -> TableReport:
-        """Return `report` with the transactions that have lasted long enough, and log each of them once."""
+        """Count the open transactions that a check has `found`, and schedule the next check.
+
+        Returns `report` with those that enough checks in a row have found. Each is logged when it first qualifies.
+        """
         self._next_check = now + CHECK_SECONDS
         earlier = self._times_found
-        self._times_found = {}
+        self._times_found = {}  # forgets the transactions that have ended
         lasting = []
         for transaction in found:
             key = (transaction.stream, transaction.offset)

@@ -2,6 +2,10 @@
 
 Each step starts from the state in the table. After any error, everything that was read or opened is discarded, so a
 retry is the same as a restart, except that it stays bound to the same tables.
+
+The table's state has the offset that it has reached. The job also has a *subscriber* of the source's streams, whose
+position keeps retention and compaction from removing unread records. `Source.release` advances it. *Dead letters* are
+records that the job could not store. They are staged with their batch, and then copied to a table of their own.
 """
 
 from __future__ import annotations
@@ -53,10 +57,15 @@ class _Opened(NamedTuple):
     writer: BatchWriter
     source: Source
     cleaners: dict[Table, Cleaner]
+    """For `table`, and for the table of dead letters if there is one."""
 
 
 class Pipeline:
-    """A source and its tables. It has `siblings` if a pattern has selected it."""
+    """A source and its tables.
+
+    `declared` is the records' type as the user has declared it. If a pattern of topic names has selected the source,
+    `siblings` links it to the pattern's other tables.
+    """
 
     def __init__(
         self,
@@ -106,7 +115,7 @@ class Pipeline:
             raise error from raised
 
     def _open(self, connected: Connected[Namespace]) -> _Opened:
-        """Open and check the tables and the source, and discard what failed attempts have left."""
+        """Open and check the tables and the source, discard what failed attempts have left, and return them all."""
         plan = self.plan
         table = self._open_table(plan.table, _job(plan), self._values)
         dead_letters = None
@@ -116,43 +125,46 @@ class Pipeline:
             dead_letters = self._open_table(plan.dead_letters, job, DEAD_LETTER)
             cleaners[dead_letters] = Cleaner(dead_letters)
         writer = BatchWriter(plan, self._declared, table, dead_letters, self._siblings)
-        if self._end is None:  # also fails for a missing source, before a table is created
+        if self._end is None:
+            # Only a job that runs once stops at this end. But the call also lists the source's streams, and raises for
+            # a missing source before a table is created.
             self._end = Source(connected, self._reads).end(acknowledged=not plan.follow)
         streams = list(self._end.positions)
 
-        for written in cleaners:
-            written.load()
-            written.check_commits()
-            written.check_folder()
+        for written_table in cleaners:
+            written_table.load()
+            written_table.check_commits()  # raises if another writer has overwritten an earlier commit
+            written_table.check_folder()  # raises if a new table would share its folder with another
         if table.is_new:
-            self._compare_with_others(connected, table, min(streams))
+            self._compare_with_others(connected, table, stream=min(streams))  # any one stream of the source will do
         writer.decoding()  # raises if the options do not fit the table, before anything changes
 
-        for written, cleaner in cleaners.items():
+        for written_table, cleaner in cleaners.items():
             cleaner.discard_attempts(plan.history)
-            written.configure()
+            written_table.configure()  # applies the options that differ from those of the last run
         self._share(table)
-        subscriber = self._reads.source_id or self._own_subscriber(connected, table, streams)
+        chosen_by_user = self._reads.source_id
+        subscriber = chosen_by_user or self._own_subscriber(connected, table, streams)
         self.report = replace(self.report, subscriber=subscriber)
         if plan.mode == LATEST:
             self._audit_keys(table)
 
         end = None if plan.follow else self._end
-        aligned = plan.debezium and plan.mode == LATEST
+        aligned = plan.debezium and plan.mode == LATEST  # a batch then ends at the same time in all partitions
         source = Source(connected, self._reads, subscriber, end, aligned=aligned, parallelism=self._run.parallelism)
         self._has_opened = True
         self._commits_checked_at = time.monotonic()
         return _Opened(table, writer, source, cleaners)
 
     def _open_table(self, name: str, job: dict[str, object], columns: DataType) -> Table:
-        """`job` has the settings that the table must have been created with."""
+        """Return a table, not yet loaded, that `close` closes. `job` has the settings that it must be created with."""
         table_format = open_format(self.plan, name, self._bindings[name])
         self._connections.callback(table_format.close)
         return Table(table_format, self.plan, job, columns, self._run)
 
     def _audit_keys(self, table: Table) -> None:
         """Check that the table has one row per key, and put the findings into the report."""
-        audit_keys(table, again=not self._has_opened)
+        audit_keys(table, again=not self._has_opened)  # known duplicates are counted again only at a run's start
         warnings = tuple(key_faults(table.state))
         duplicates = table.state.duplicate_keys or 0
         self.report = replace(self.report, key_warnings=warnings, duplicate_keys=duplicates)
@@ -163,7 +175,11 @@ class Pipeline:
             self._siblings.update(self.plan.source, table.state)
 
     def _compare_with_others(self, connected: Connected[Namespace], table: Table, stream: str) -> None:
-        """Keep a new table from storing what the pattern's other tables omit, or another table of its source."""
+        """Keep a new table from storing fields that related tables omit.
+
+        It inherits the omissions of the pattern's other tables. If another table of the same source omits further
+        fields, which the name of its subscriber of `stream` shows, this raises `OptionError`.
+        """
         if self._siblings is not None:
             self._share(table)
             table.inherit(*self._siblings.inheritance())
@@ -171,30 +187,42 @@ class Pipeline:
         check_other_tables(table, subscribers, parse_fields(self.plan.stop_omitting))
 
     def _own_subscriber(self, connected: Connected[Namespace], table: Table, streams: list[str]) -> str:
-        """Return the subscriber that belongs to this table alone, after moving its earlier positions to that name."""
+        """Return the name of the subscriber that belongs to this table alone.
+
+        The name includes the omitted fields, and so changes with them. Positions under an earlier name are moved to it.
+        """
         name = subscriber_of(table)
         connected.run(gather_bounded(partial(take_over, connected.client, name), streams, AT_ONCE))
-        if table.state.subscriber not in ("", name):
-            table.rearrange(replace(table.state, subscriber=name))
+        stores_earlier_name = table.state.subscriber not in ("", name)  # it is empty if none is stored yet
+        if stores_earlier_name:
+            table.rearrange(replace(table.state, subscriber=name))  # a commit that changes no row
         return name
 
     def _check_compaction(self, table: Table, source: Source) -> None:
-        """Report what compaction has removed unread. This must precede `release`, which overwrites the evidence."""
+        """Raise `StreamLossError` if compaction may have removed records that the table lacks, unless that is allowed.
+
+        The evidence is a subscriber that is missing or ahead of the table. So call this before `Source.release`, which
+        overwrites the subscriber's position.
+        """
         stored = table.state.offset
         if stored is None:
-            return
-        only_deletions = self.plan.mode == LATEST
+            return  # the table has read nothing yet
+        only_deletions = self.plan.mode == LATEST  # such a table does not need values that later ones have replaced
         streams = source.compacted_unread(
             Offset.from_json(stored), table.state.started_ms, only_deletions=only_deletions
         )
         if not streams:
             return
         table.load()
-        if table.state.offset == stored:  # otherwise another run has advanced the subscriber
+        if table.state.offset == stored:  # otherwise another run has advanced the table, and its subscriber with it
             source.report_compaction(streams[0])
 
     def _loaded(self, connected: Connected[Namespace]) -> _Opened:
-        """Return the tables at their latest versions. They are opened again after an error or a rollback."""
+        """Return the open tables and source, with the main table at its latest version.
+
+        They are opened on the first call, and again after an error or a rollback of the table. While they stay open,
+        the check for overwritten commits is repeated every `COMMIT_CHECK_SECONDS`.
+        """
         if self._opened is not None:
             self._opened.table.load()
             if self._opened.table.rolled_back:
@@ -215,38 +243,43 @@ class Pipeline:
         table, writer, source, _ = self._loaded(connected)
         self._check_compaction(table, source)
         table.configure()
-        writer.forget_dead_letters()
-        has_more_work = writer.finish()
+        writer.forget_dead_letters()  # drops the previous batch's staged dead letters, once they are in their table
+        has_more_work = writer.finish()  # the upkeep that follows a commit, which a crash may have interrupted
 
         polled_at = time.time()
         stored = table.state.offset
         reached = source.initial_offset() if stored is None else Offset.from_json(stored)
-        source.release(reached)
+        source.release(reached)  # advances the subscriber past the previous batch
         batch = source.next_batch(reached)
         self._subscriber_is_behind = batch is not None
         if batch is None:
             assert self._end is not None
             complete_as_of = polled_at if self.plan.follow else self._end.time
-            forget_notes(table, complete_as_of)
+            forget_notes(table, complete_as_of)  # expires the records of recent key changes, as a batch would
         else:
-            source.release(reached.start_for(batch.end))  # subscribes to new partitions
+            batch_start = reached.start_for(batch.end)  # `reached`, with the starts of any new partitions
+            source.release(batch_start)  # subscribes to those partitions before they are read
             self._report_progress(table, lag=source.lag(reached))
             self._count(writer.store(source, batch, self.report.subscriber))
             reached = batch.end
-            was_cut_short = batch.complete_as_of is None
+            was_cut_short = batch.complete_as_of is None  # it does not reach the end of the source
             has_more_work = writer.finish() or was_cut_short
 
+        self._report_step(table, source, reached, has_more_work=has_more_work)
+        return has_more_work
+
+    def _report_step(self, table: Table, source: Source, reached: Offset, *, has_more_work: bool) -> None:
+        """Update the report and the pattern's other tables after a successful step, which has ended at `reached`."""
         for warning in self.report.key_warnings:
-            table.notify(warning)
+            table.notify(warning)  # logs each only once per run
         self._share(table)
         if self._open_transactions.is_check_due(time.monotonic(), has_more_work=has_more_work):
-            found = source.blockages(reached)
+            found = source.blockages(reached)  # the open Kafka transactions that hold records back
             self.report = self._open_transactions.record_check(found, time.monotonic(), self.report)
         self.succeeded = time.time()
-        remembered = table.format.binding.flags()
+        remembered = table.format.binding.flags()  # the options that the table has stored, as on a command line
         self.report = replace(self.report, holds_retention=source.holds_retention, remembered_options=remembered)
         self._report_progress(table, lag=source.lag(reached))
-        return has_more_work
 
     def _count(self, stored: Stored) -> None:
         """Add a committed batch to the report, which has a total for each field of `Stored`."""
@@ -258,11 +291,14 @@ class Pipeline:
         self._on_progress()
 
     def conclude(self) -> None:
-        """Do what the last batch has left to a next step, because there will be none."""
+        """Advance the subscriber past the last batch, and delete that batch's staged files.
+
+        A batch leaves both to the next step, so call this when there will be none.
+        """
         if self._opened is None or not self._subscriber_is_behind:
             return
         table, writer, source, _ = self._opened
-        table.load()
+        table.load()  # after a rollback, the batch must be read again, so the subscriber stays
         if not table.rolled_back and table.state.offset is not None:
             writer.forget_dead_letters()
             table.drop_staged()
@@ -276,7 +312,8 @@ class Pipeline:
             self.conclude()
         for table, cleaner in self._opened.cleaners.items():
             has_cleaned = cleaner.clean_if_due(time.monotonic(), last=last)
-            if has_cleaned and table is self._opened.table:
+            is_main_table = table is self._opened.table  # the report does not cover that of the dead letters
+            if has_cleaned and is_main_table:
                 self.report = replace(self.report, erasure_delays=cleaner.delays)
 
 
@@ -292,18 +329,25 @@ def _job(plan: TablePlan) -> dict[str, object]:
 
 
 def _declared_columns(plan: TablePlan, declared: DataType) -> DataType:
-    """Return the declared fields that become columns at once. The tables of a pattern get theirs from the records."""
+    """Return the columns that a table starts with: the declared fields that are not omitted and can be stored."""
     if plan.shared:
-        return NO_FIELDS
+        return NO_FIELDS  # the tables of a pattern get their columns from the records
     kept = Omission(parse_fields(plan.omit)).of_type(declared)
     return storable(kept, keep_empty=False) or NO_FIELDS
 
 
 def _bindings(plan: TablePlan) -> dict[str, Binding]:
-    """Return a `Binding` for the table and for that of its dead letters, by their names in the plan."""
+    """Return a `Binding` for the table and for that of its dead letters, by their names in the plan.
+
+    A binding is what the job remembers of a table across errors, such as its identity.
+    """
     names = [plan.table]
     if plan.dead_letters is not None:
         if locate(plan.dead_letters).name == locate(plan.table).name:
             raise OptionError("the dead letters need a table of their own")
         names.append(plan.dead_letters)
-    return {name: Binding(name if plan.catalog else locate(name).name) for name in names}
+    bindings = {}
+    for name in names:
+        full_name = name if plan.catalog else locate(name).name  # without a catalog, the name is a folder's address
+        bindings[name] = Binding(full_name)
+    return bindings

@@ -21,8 +21,8 @@ def open_format(plan: TablePlan, table: str, binding: Binding) -> TableFormat:
     """Open a table for writing. Raises `OptionError` if its folder already holds a table of the other format."""
     opened = open_unchecked(plan, table, binding)
     storage = opened.storage if plan.format == "delta" else Storage(table)
-    is_plain_folder = plan.catalog is None
-    is_first_use = binding.identity is None
+    is_plain_folder = plan.catalog is None  # with a catalog, `table` is a name and not a folder
+    is_first_use = binding.identity is None  # this run has not yet loaded or created the table
     if is_plain_folder and is_first_use and _has_other_format(storage, plan.format):
         raise OptionError(f"{table} holds a table of another format than {plan.format}; name that format")
     return opened
@@ -42,12 +42,17 @@ def open_unchecked(plan: TablePlan, table: str, binding: Binding) -> TableFormat
 
 
 def _has_other_format(storage: Storage, format: str) -> bool:
-    """Check a table's folder. This is the first request to its store, and so shows a wrong address or credential."""
+    """Return whether a folder holds a Delta table although `format` is Iceberg, or the other way round.
+
+    This is the first request to the table's store. So if a remote one fails, the likely cause is a wrong address or
+    credential, and `BadAccessError` is raised.
+    """
     try:
         if format == "iceberg":
             return _exists(storage, _DELTA_LOG)
         if _exists(storage, _ICEBERG_HINT):
             return True
+        # Not every Iceberg table has the hint, but each has metadata files.
         return any(path.endswith(".metadata.json") for path in storage.listing(METADATA))
     except OSError as error:
         place = locate(storage.location)
