@@ -1,5 +1,7 @@
 """The marked ledgers whose missing copies no bookie can take (spec autorecovery-admin §4.6).
 
+A *mark* is the record that reports a ledger as under-replicated, and names the bookies that lack its copies.
+
 Such a ledger is examined once, which fills the gaps on its running bookies. Its lock is then released, and the worker
 skips it. So the cost of repair follows events, instead of the number of ledgers times the length of an outage.
 
@@ -42,9 +44,11 @@ REPORT_SECONDS = 60.0
 
 class _Finding(Enum):
     NOTHING = auto()
+    """The ledger keeps waiting."""
     CHANGED = auto()
     """The ledger needs another examination, after which it will probably wait again."""
     REPAIRABLE = auto()
+    """The worker can now make progress, or clear the mark."""
 
 
 class _Cause(NamedTuple):
@@ -87,11 +91,13 @@ class WaitingLedgers:
     ) -> bool:
         """Let an examined ledger wait if it lacks only copies on absent bookies, and no bookie can take any of them.
 
-        Returns whether it waits.
+        Returns whether it waits. `damages` are those that the examination has found, and `mark_version` is the version
+        that the mark had when the worker locked the ledger.
         """
         missing = frozenset(bookies_of(record) - await self._repair.bookie_cache.available())
         damaged = {bookie for damage in damages for bookie in damage.bookies}
-        if not missing or not damaged <= missing:
+        lacks_only_absent_copies = bool(missing) and damaged <= missing
+        if not lacks_only_absent_copies:
             return False
         if len(self._causes) >= MAX_WAITING:
             return False
@@ -107,7 +113,10 @@ class WaitingLedgers:
             self._on_resume()
 
     async def sweep(self) -> None:
-        """Check the least recently checked ledgers, and then pause unless most of them can now be repaired."""
+        """Check a batch of the least recently checked ledgers, and end the wait of those for which something changed.
+
+        Then pause, unless most of a full batch can now be repaired: that suggests that many more can.
+        """
         batch = dict(islice(self._causes.items(), SWEEP_LEDGERS))
         for ledger_id in batch:
             self._causes.move_to_end(ledger_id)
@@ -118,7 +127,8 @@ class WaitingLedgers:
         if resumed:
             self._on_resume()
         self._report()
-        if findings.count(_Finding.REPAIRABLE) <= SWEEP_LEDGERS // 2:
+        most_are_repairable = findings.count(_Finding.REPAIRABLE) > SWEEP_LEDGERS // 2
+        if not most_are_repairable:
             await asyncio.sleep(SWEEP_SECONDS)
 
     async def _check(self, ledger_id: int, cause: _Cause) -> _Finding:
@@ -126,13 +136,14 @@ class WaitingLedgers:
         try:
             record = await self._client.get_ledger_metadata(ledger_id, fresh=True)
         except (NoSuchLedgerOnMetadataError, NoSuchLedger):
-            return _Finding.REPAIRABLE  # the worker clears the mark
+            return _Finding.REPAIRABLE  # the ledger was deleted, so the worker clears the mark
         except CorruptMetadata:
-            return _Finding.CHANGED
+            return _Finding.CHANGED  # leave the error to the worker
         available = await self._repair.bookie_cache.available()
         missing = frozenset(bookies_of(record) - available)
         last_confirmed = record.last_entry_id if record.closed else cause.last_confirmed
-        if not cause.missing <= missing:
+        all_are_still_missing = cause.missing <= missing
+        if not all_are_still_missing:
             return _Finding.REPAIRABLE  # a bookie has returned, or another worker has replaced it
         if await self._can_progress(record, last_confirmed, missing):
             return _Finding.REPAIRABLE
@@ -141,8 +152,10 @@ class WaitingLedgers:
             return _Finding.CHANGED
         # A writer keeps renewing the mark for an absent bookie. Only a report about a running one can be acted on.
         names_running_bookie = not available.isdisjoint(mark.replicas)
-        if names_running_bookie and await self._marks.mark_version(ledger_id) != cause.mark_version:
-            return _Finding.CHANGED
+        if names_running_bookie:
+            was_reported_again = await self._marks.mark_version(ledger_id) != cause.mark_version
+            if was_reported_again:
+                return _Finding.CHANGED
         return _Finding.NOTHING
 
     async def _can_progress(self, record: LedgerMetadata, last_confirmed: int, missing: frozenset[BookieId]) -> bool:
@@ -151,8 +164,8 @@ class WaitingLedgers:
             return True
         present = bookies_of(record) - missing
         for fragment in fragments_of(record, last_confirmed):
-            gone = fragment.gone(present)
-            if gone and await self._repair.replaceable(record, Damage(fragment, gone)):
+            missing_indexes = fragment.gone(present)  # in the fragment's ensemble
+            if missing_indexes and await self._repair.replaceable(record, Damage(fragment, missing_indexes)):
                 return True
         return False
 
@@ -160,7 +173,8 @@ class WaitingLedgers:
         """Log one line for all waiting ledgers when their number has changed, at a limited rate."""
         count = len(self._causes)
         now = self._runtime.now()
-        if count == self._reported_count or now < self._reported_at + REPORT_SECONDS:
+        is_too_soon = now < self._reported_at + REPORT_SECONDS
+        if count == self._reported_count or is_too_soon:
             return
         self._reported_count = count
         if count:

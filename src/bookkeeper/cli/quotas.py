@@ -63,6 +63,7 @@ def list_quotas(at: NamespaceOptions, as_json: JsonOption = False) -> None:
 
 
 def _row(quota: ClientQuota, absent: str | None) -> tuple[object, ...]:
+    """Return a quota's cells, with `absent` in place of a missing user or client id."""
     limit = int(quota.limit) if quota.limit.is_integer() else quota.limit
     return quota.user or absent, quota.client_id or absent, quota.kind, limit
 

@@ -1,10 +1,14 @@
-"""Repeats the changes of client quotas from their receipts. The newest receipt that names a quota decides it."""
+"""Repeats the changes of client quotas from their receipts. The newest receipt that names a quota decides it.
+
+A *receipt* is a small ledger that describes one change of the metadata, and a `Label` is its content. The `Baseline`
+summarises the restored backup.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ..streams.formats.label import Label
+from ..streams.formats.label import Decision, Label
 from ..streams.operations import Streams
 from ..topics.quotas import QuotaKey, QuotaList, check_quota
 from .baseline import Baseline, block_of
@@ -14,14 +18,12 @@ from .report import Notes
 async def restore_quotas(
     namespace: Streams, labels: Sequence[Label], baseline: Baseline, notes: Notes, *, trusted: bool
 ) -> None:
-    """Unless the receipts are `trusted`, only report the changes, because a forged quota could stop any client."""
+    """Repeat the changes of a namespace's quotas that the backup lacks, and say so in `notes`.
+
+    Unless the receipts are `trusted`, only report the changes there, because a forged quota could stop any client.
+    """
     stored = QuotaList(namespace)
-    receipts = [(label.ledger_id, label.decision) for label in labels if label.decision and label.decision.quotas]
-    receipts.sort(key=lambda receipt: (block_of(receipt[0]), receipt[1].stamp))
-    changes: dict[QuotaKey, float | None] = {}
-    for ledger_id, decision in receipts:
-        if baseline.lacks(ledger_id, stored.path, decision.stamp):
-            changes.update({QuotaKey(user, client, kind): limit for user, client, kind, limit in decision.quotas})
+    changes = _changes_since_backup(labels, baseline, stored.path)
     if not changes:
         return
     if not trusted:
@@ -33,7 +35,33 @@ async def restore_quotas(
     notes.repeated.add(f"changed the quotas of {namespace.path}")
 
 
+def _changes_since_backup(labels: Sequence[Label], baseline: Baseline, path: str) -> dict[QuotaKey, float | None]:
+    """Return the latest limit of each quota that was changed after the backup, or None for a deleted one.
+
+    `path` is that of the record that stores the quotas.
+    """
+    receipts = [(label.ledger_id, label.decision) for label in labels if label.decision and label.decision.quotas]
+    receipts.sort(key=_order_of_change)
+    changes: dict[QuotaKey, float | None] = {}
+    for ledger_id, decision in receipts:
+        if baseline.lacks(ledger_id, path, decision.stamp):
+            for user, client_id, kind, limit in decision.quotas:
+                changes[QuotaKey(user, client_id, kind)] = limit
+    return changes
+
+
+def _order_of_change(receipt: tuple[int, Decision]) -> tuple[int, int]:
+    """Return the key that sorts receipts oldest first.
+
+    A `stamp` is the record's write id, which starts again after a restore. Each restore also begins a higher block of
+    ledger ids, so the block is compared first.
+    """
+    ledger_id, decision = receipt
+    return block_of(ledger_id), decision.stamp
+
+
 def _doubt(namespace: Streams, key: QuotaKey, limit: float | None) -> str:
+    """Return the message that asks the operator to verify and repeat one untrusted change."""
     names = {"user": key.user, "client id": key.client_id}
     owner = " and ".join(f"{label} {name}" for label, name in names.items() if name is not None)
     change = "deleted" if limit is None else f"set to {limit:.15g}"

@@ -99,7 +99,10 @@ def _to_values(message: MessageType, parsed: Any) -> Values:
 
 @cache
 def _library_class(message: MessageType) -> Any:
-    """Return the protobuf library's class for a message type."""
+    """Return the protobuf library's class for a message type.
+
+    The library needs the definitions of all message and enum types that it contains, so they are collected first.
+    """
     messages: dict[str, list[FieldSpec]] = {}
     enums: dict[str, Mapping[str, int]] = {}
     pending = [message]
@@ -115,7 +118,7 @@ def _library_class(message: MessageType) -> Any:
 
 
 def _field_spec(message: MessageType, field: Field) -> FieldSpec:
-    """Describe a field for the library. None is required there, because `_to_values` checks that."""
+    """Describe a field for the library. A required field is declared optional, because `_to_values` checks those."""
     label = "repeated" if field.repeated else "optional"
     return FieldSpec(field.number, field.name, _type_name(message, field), label)
 
