@@ -8,6 +8,7 @@ from bookkeeper import Codec, EpochConflictError, PublishKey, StalePositionError
 from bookkeeper.errors import IncorrectParameterError, ServiceUnavailable, StreamConflictError
 from bookkeeper.metadata.stores.identity import RESTORING
 from bookkeeper.streams.catalog import sinks as stored_sinks
+from bookkeeper.streams.catalog.paths import LogPaths
 from bookkeeper.streams.catalog.retired_names import is_retired
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.errors import StagingLostError
@@ -103,6 +104,16 @@ async def test_maintenance_clears_what_other_clients_left(ns):
         await tree.make(f"/ns/{path}")
     await ns.maintain()
     assert await paths(ns) == expected
+
+
+async def test_an_unreadable_position_is_kept_and_does_not_stop_the_sweep(ns):
+    damaged = LogPaths("/ns", "damaged").subscriber("query")
+    await ns.context.tree.make(damaged)
+    await ns.context.tree.write(damaged, b"\xff no position")
+    await ns.subscriptions("late").commit("query", DLSN(5, 0, 0))
+    await ns.maintain()
+    assert await names(ns) == {"damaged"}
+    assert await ns.context.tree.get(damaged, fresh=True) is not None
 
 
 async def test_nothing_is_swept_while_a_backup_is_loaded(ns):

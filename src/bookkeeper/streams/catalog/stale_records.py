@@ -25,6 +25,7 @@ from .naming import is_reserved, stream_name
 from .paths import LogPaths
 from .records import child_names, child_paths, delete_each, delete_paths
 from .streams import read_subtree
+from .subscribers import decode_position
 
 FIRST_POSITION = DLSN(1, 0, 0)
 """The position of a stream's first record."""
@@ -142,11 +143,12 @@ def _has_subscriber_at_start(paths: LogPaths, records: Mapping[str, Node]) -> bo
     """Return whether the records below a stream's root have a subscriber whose position is at the stream's start.
 
     An application may have registered such a subscriber for a stream that it is about to create, so it must be kept.
+    An unreadable position counts as the start, as it does for the subscriber's reader.
     """
     for path, node in records.items():
         is_subscriber = parent_of(path) == paths.subscribers
-        has_position = is_subscriber and bool(node.data)
-        if has_position and DLSN.parse(node.data.decode("latin-1")) <= FIRST_POSITION:
+        position = decode_position(node) if is_subscriber else None
+        if position is not None and position <= FIRST_POSITION:
             return True
     return False
 

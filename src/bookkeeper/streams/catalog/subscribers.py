@@ -64,13 +64,13 @@ class StoredSubscribers:
 
     async def position(self, subscriber: str) -> DLSN | None:
         """Return a subscriber's position, or None if it has none."""
-        return _decode_position(await self._tree.get(self._paths.subscriber(subscriber), fresh=True))
+        return decode_position(await self._tree.get(self._paths.subscriber(subscriber), fresh=True))
 
     async def positions(self) -> dict[str, DLSN | None]:
         """Return the position of every subscriber."""
         names = await child_names(self._tree, self._paths.subscribers, fresh=True)
         nodes = await self._tree.get_many([f"{self._paths.subscribers}/{name}" for name in names])
-        return {name: _decode_position(node) for name, node in zip(names, nodes, strict=True) if node is not None}
+        return {name: decode_position(node) for name, node in zip(names, nodes, strict=True) if node is not None}
 
     async def receipt_rows(self) -> list[ReceiptRow]:
         """Return all positions, encoded for the receipt of a truncation."""
@@ -133,7 +133,7 @@ class StoredSubscribers:
             lock_checks = [] if lock is None else await lock.guard()
             await tx.prefetch([path, lock_path])
             node = await tx.get(path)
-            stored = _decode_position(node)
+            stored = decode_position(node)
             is_forward = stored is None or stored < position
             if forward_only and not is_forward:
                 return
@@ -187,7 +187,7 @@ class StoredSubscribers:
         await transact(self._tree, delete_subscriber)
 
 
-def _decode_position(node: Node | None) -> DLSN | None:
+def decode_position(node: Node | None) -> DLSN | None:
     """Return the position in a subscriber's record, or None if the record is missing or empty."""
     if node is None or not node.data:
         return None
