@@ -72,11 +72,13 @@ async def publish_and_die(uri: str, part: int, moment: str) -> None:
     publisher.SEGMENTS_PER_TRANSACTION = PART_SIZE
     real = Publisher._publish_part
 
-    async def fatal(self: Publisher, intent, some, locks) -> bool:  # type: ignore[no-untyped-def]
-        if intent.marker.next < part:
-            return await real(self, intent, some, locks)
+    async def fatal(self: Publisher, sink: str, locks: publisher._StreamLocks) -> bool:
+        marker = await namespace.last_published(sink)
+        assert marker is not None
+        if marker.next < part:
+            return await real(self, sink, locks)
         if moment == "after":
-            await real(self, intent, some, locks)
+            await real(self, sink, locks)
         die()
 
     Publisher._publish_part = fatal  # type: ignore[method-assign]
