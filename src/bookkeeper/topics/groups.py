@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 
 from ..errors import StreamMetadataError, StreamStateError
 from ..runtime.concurrency import concurrently
+from ..runtime.steps import SMALL_STEP
 from ..streams.dlsn import DLSN
 from ..streams.errors import TruncatedError
 from ..streams.formats.transactions import Transaction, TransactionKey
@@ -357,6 +358,8 @@ async def read_changes(
     parts: bytearray | None = None
     size, first_segment, expected, snapshot = 0, None, 0, DLSN(0, 0, 0)
     async for record in reader:
+        if record.sequence_id % SMALL_STEP == 0:
+            await asyncio.sleep(0)  # the reader does not suspend while it has records, which may be thousands
         size, first_segment = size + len(record.payload), first_segment or record.segment
         parts, expected = parts if record.sequence_id == expected else None, record.sequence_id + 1
         try:

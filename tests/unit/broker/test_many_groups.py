@@ -4,11 +4,14 @@ import asyncio
 import json
 import random
 from copy import deepcopy
+from types import SimpleNamespace
+from unittest.mock import MagicMock
 
 import pytest
 
 from bookkeeper.broker.errors import Code, KafkaError
 from bookkeeper.broker.groups import coordinator as coordinators
+from bookkeeper.runtime.steps import SMALL_STEP
 from bookkeeper.topics import groups
 from bookkeeper.topics.groups import CommittedOffset, commit_change, removal_change, replay
 
@@ -69,6 +72,22 @@ def test_a_snapshot_is_one_json_object_whose_first_line_has_all_groups():
     data = b'{"snapshot":[\t{"g":"a"},{"g":"b"}\t,{"g":"c"}\t],"hidden":[1],"transactions":[\n[1],\n[2]\n]}'
     assert record == b"\2\3" + data
     assert json.loads(data.split(b"\n")[0] + b"]}")["snapshot"] == [{"g": "a"}, {"g": "b"}, {"g": "c"}]
+
+
+async def test_other_work_runs_while_a_log_of_small_changes_is_read():
+    async def buffered_records():
+        payload = bytes([groups.FORMAT, groups.FIRST | groups.LAST]) + b"{}"
+        for number in range(3 * SMALL_STEP):
+            yield SimpleNamespace(payload=payload, segment=1, sequence_id=number)
+
+    def apply(_change):
+        events.append("change")
+        asyncio.get_running_loop().call_soon(events.append, "other")
+
+    events = []
+    reader = MagicMock(skipped=[], __aiter__=lambda _: buffered_records())
+    await groups.read_changes(reader, "log", apply)
+    assert events.index("other") <= SMALL_STEP
 
 
 async def test_a_step_has_a_bounded_number_of_offsets():
