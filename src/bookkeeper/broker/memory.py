@@ -1,4 +1,4 @@
-"""The bounds on the broker's memory: pools of bytes, and the cache of recent batches."""
+"""The bounds on the broker's memory: pools of bytes, and the cache of recent batches. Compiled."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Collects the records of one Fetch request (spec broker §3.2, §3.6).
+"""Collects the records of one Fetch request (spec broker §3.2, §3.6). Compiled.
 
 A fetch runs in rounds. Each takes what the tail cache has for every partition, reads the rest from the bookies
 concurrently, and adds the results in the request's order. If the response then lacks `min_bytes`, the fetch waits for

@@ -1,4 +1,4 @@
-"""Shares the event loop's time between clients, whatever their numbers of connections (spec broker §7.3).
+"""Shares the event loop's time between clients, whatever their numbers of connections (spec broker §7.3). Compiled.
 
 Work on a request is timed, and charged to its client. It proceeds in *rounds*, each with a short slice of time. Once
 the slice is used up, further work waits for a *turn*. The loop then runs a few times without such work, for sockets,
@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import types
 from collections.abc import Callable, Coroutine, Generator
 from contextvars import ContextVar
 from typing import Any, TypeVar
@@ -33,6 +32,9 @@ SHARED_SECONDS = 2.0
 
 PAUSE_ITERATIONS = 3
 """The iterations of the loop between two rounds: enough for a confirmation to become a response."""
+
+BUSY_SHARE = 0.25
+"""A round in which nobody waits ends once charged work has taken less than this share of its time."""
 
 HALF_LIFE_SECONDS = 0.1
 """The recent work of all clients is halved each time that they have together worked this long."""
@@ -69,6 +71,7 @@ class Scheduler:
         self._shared_until = -math.inf
         """Until then, more than one client counts as active, and the short slice applies."""
 
+        self._round_started_at = now()
         self._light_work = 0.0
         self._heavy_work = 0.0
         """What the light and the other clients have used of this round's slices."""
@@ -84,10 +87,23 @@ class Scheduler:
         previous = self.current
         if previous is not None:
             self._charge(previous, now - self._started_at, now)
+        elif self._is_mostly_idle(now):
+            self._start_round(now)  # otherwise occasional requests would add up to a slice, and wait for no reason
         self.current = account
         self._started_at = now
         self._deadline = math.inf if account is None else now + self._time_left(account, now)
         return previous
+
+    def _is_mostly_idle(self, now: float) -> bool:
+        """Return whether nobody waits for a turn, and this round has left most of its time to uncharged work."""
+        charged = self._light_work + self._heavy_work
+        elapsed = now - self._round_started_at
+        return not self._waiting and charged < elapsed * BUSY_SHARE
+
+    def _start_round(self, now: float) -> None:
+        self._round_started_at = now
+        self._light_work = 0.0
+        self._heavy_work = 0.0
 
     def _charge(self, account: Account, seconds: float, now: float) -> None:
         """Add finished work to its client's totals, and to the round's."""
@@ -97,20 +113,21 @@ class Scheduler:
                 self._shared_until = now + SHARED_SECONDS
             self._last_charged = account
 
-        earlier_work = self._recent_work.get(account, 0.0)
-        is_light = earlier_work < self._heaviest_work * LIGHT_SHARE
-        if is_light:
+        if self._is_light(account):
             self._light_work += seconds
         else:
             self._heavy_work += seconds
 
-        recent_work = earlier_work + seconds
+        recent_work = self._recent_work.get(account, 0.0) + seconds
         self._recent_work[account] = recent_work
         if recent_work > self._heaviest_work:
             self._heaviest_work = recent_work
         self._work_since_halving += seconds
         if self._work_since_halving >= HALF_LIFE_SECONDS:
             self._halve_recent_work()
+
+    def _is_light(self, account: Account) -> bool:
+        return self._recent_work.get(account, 0.0) < self._heaviest_work * LIGHT_SHARE
 
     def _halve_recent_work(self) -> None:
         """Let earlier work count less, and forget the clients that have done next to none."""
@@ -121,8 +138,7 @@ class Scheduler:
     def _time_left(self, account: Account, now: float) -> float:
         """Return the seconds that a client may still work in this round. They may be negative."""
         slice_seconds = SLICE_SECONDS if now < self._shared_until else LONE_SLICE_SECONDS
-        is_light = self._recent_work.get(account, 0.0) < self._heaviest_work * LIGHT_SHARE
-        used = self._light_work if is_light else self._heavy_work
+        used = self._light_work if self._is_light(account) else self._heavy_work
         return slice_seconds - used
 
     async def run(self, account: Account, work: Callable[[], Coroutine[Any, Any, T]], *, takes_turns: bool = True) -> T:
@@ -133,26 +149,8 @@ class Scheduler:
         task_scheduler.set(self if takes_turns else None)  # for `pacing`, and only in this task's context
         if takes_turns and self._time_left(account, self._now()) <= 0:
             await self._wait_for_turn(account)
-        return await self._timed(account, work())
-
-    @types.coroutine
-    def _timed(self, account: Account, work: Coroutine[Any, Any, T]) -> Generator[Any, None, T]:
-        """Drive a coroutine as `await` would, with `account` as the current client while it is not suspended."""
-        error: BaseException | None = None  # what to raise inside `work` when it is resumed
-        while True:
-            previous = self.switch(account)
-            try:
-                awaited = work.send(None) if error is None else work.throw(error)
-            except StopIteration as finished:
-                result: T = finished.value
-                return result
-            finally:
-                error = None
-                self.switch(previous)
-            try:
-                yield awaited  # to the task, which resumes this generator when `awaited` is done
-            except BaseException as thrown:  # such as the task's cancellation, which `work` must see
-                error = thrown
+        result: T = await _Timed(self, account, work())
+        return result
 
     # --- turns ---
 
@@ -186,9 +184,7 @@ class Scheduler:
             for _ in range(PAUSE_ITERATIONS):  # for sockets, timers and confirmations
                 await asyncio.sleep(0)
 
-            # A new round starts with unused slices.
-            self._light_work = 0.0
-            self._heavy_work = 0.0
+            self._start_round(self._now())
             least_served_first = sorted(self._waiting, key=lambda each: self._recent_work.get(each, 0.0))
             for account in least_served_first:
                 await self._serve(account)
@@ -211,3 +207,28 @@ class Scheduler:
                 await asyncio.sleep(0)  # the task runs meanwhile, so its work counts before the next one is resumed
         if not waiters:
             del self._waiting[account]
+
+
+class _Timed:
+    """Awaits a coroutine, with `account` as the scheduler's current client while that is not suspended."""
+
+    def __init__(self, scheduler: Scheduler, account: Account, work: Coroutine[Any, Any, Any]) -> None:
+        self._scheduler = scheduler
+        self._account = account
+        self._work = work
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        error: BaseException | None = None  # what to raise inside the coroutine when it is resumed
+        while True:
+            previous = self._scheduler.switch(self._account)
+            try:
+                awaited = self._work.send(None) if error is None else self._work.throw(error)
+            except StopIteration as finished:
+                return finished.value
+            finally:
+                error = None
+                self._scheduler.switch(previous)
+            try:
+                yield awaited  # to the task, which resumes this generator when `awaited` is done
+            except BaseException as thrown:  # such as the task's cancellation, which the coroutine must see
+                error = thrown

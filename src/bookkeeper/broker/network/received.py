@@ -1,4 +1,4 @@
-"""The bytes that a connection has received and not yet decoded. No I/O."""
+"""The bytes that a connection has received and not yet decoded. No I/O. Compiled."""
 
 from __future__ import annotations
 
