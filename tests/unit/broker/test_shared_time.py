@@ -3,19 +3,31 @@
 import asyncio
 from collections import Counter
 
+import cramjam
 import pytest
 from kafka.net.sasl.scram import ScramClient
 
 from bookkeeper.broker.access.sasl import Users
 from bookkeeper.broker.clients import accounts
+from bookkeeper.broker.clients.scheduler import SLICE_SECONDS
 from bookkeeper.broker.errors import Code
 from bookkeeper.broker.metrics import broker_metrics
 from bookkeeper.broker.network.pacing import ELEMENTS_PER_CHECK, gather_paced, paced
+from bookkeeper.broker.partitions.appender import Appender
 from bookkeeper.broker.partitions.backlog import BatchCollector
 from bookkeeper.http_api.metrics.exposition import Exposition, Windows
 from bookkeeper.runtime.real import RealRuntime
+from bookkeeper.streams.formats.kafka_header import HEADER_SIZE, ZSTD
+from bookkeeper.streams.formats.transcode import Validator
 from bookkeeper.topics.credentials import Credential
-from tests.simulator.workloads.broker.client import decode_batches, produce_request, produce_result
+from bookkeeper.topics.partition_writer import PartitionWriter
+from tests.simulator.workloads.broker.client import (
+    KafkaRecord,
+    decode_batches,
+    encode_batch,
+    produce_request,
+    produce_result,
+)
 from tests.simulator.workloads.broker.greedy import GREEDY, slow_down
 
 from .rig import batch_of, simulated
@@ -185,6 +197,88 @@ async def test_a_connection_has_few_bytes_in_flight_while_other_clients_are_acti
         await asyncio.sleep(0.4)
         assert pools(k)[1] // 1_000_000 == started
     assert [produce_result(each)["base_offset"] for each in await asyncio.gather(*responses)] == [*range(8)]
+
+
+@simulated()
+async def test_occasional_requests_never_wait_for_a_turn(k):
+    async def spend(_):
+        machine(k).work(SLICE_SECONDS * 0.4)
+        waits.append(broker(k).service.scheduler.must_yield())
+
+    waits = []
+    slow_handler(k, "DescribeCluster", spend)
+    for connection in [await connect(k, "one"), await connect(k, "two")] * 10:
+        await asyncio.sleep(0.1)
+        await connection.send("DescribeCluster")
+    assert waits == [False] * 20
+
+
+LARGE_VALUES = [b"%04d" % number * 250 for number in range(4000)]
+
+
+def large_batch(trailer=b""):
+    """Return a batch that decompresses to 4 MB, with `trailer` after its records."""
+    records = [KafkaRecord(value) for value in LARGE_VALUES]
+    body = encode_batch(records)[HEADER_SIZE:] + trailer
+    return encode_batch(records, flags=ZSTD, body=bytes(cramjam.zstd.compress(body)))
+
+
+def slow_steps(k, monkeypatch, owner, method):
+    """Let each call of a method use up a slice. Return a list that gets "step" for it, and "other" for other work."""
+    events, real = [], getattr(owner, method)
+
+    def slow(*arguments):
+        machine(k).work(STEP)
+        events.append("step")
+        asyncio.get_running_loop().call_soon(events.append, "other")
+        return real(*arguments)
+
+    monkeypatch.setattr(owner, method, slow)
+    return events
+
+
+@pytest.mark.parametrize(("owner", "method"), [(Validator, "advance"), (PartitionWriter, "entry")])
+@simulated()
+async def test_a_large_batch_is_validated_and_converted_in_steps(k, monkeypatch, owner, method):
+    await k.create()
+    await k.send(b"first")
+    events = slow_steps(k, monkeypatch, owner, method)
+    bulk = await connect(k, "bulk")
+    responses = [bulk.send("Produce", **produce_request("t", 0, large_batch())), produce(bulk, b"last")]
+    assert [produce_result(each)["base_offset"] for each in await asyncio.gather(*responses)] == [1, 4001]
+    assert events[:6] == ["step", "other"] * 3
+    assert (await k.values(), pools(k)) == ([b"first", *LARGE_VALUES, b"last"], (0, 0, 0))
+
+
+@simulated(queued_max_request_bytes=1 << 20)
+async def test_a_large_batch_that_fills_the_memory_is_refused_in_its_last_step(k, monkeypatch):
+    await k.create()
+    slow_steps(k, monkeypatch, Validator, "advance")
+    response = await k.call("Produce", **produce_request("t", 0, large_batch(trailer=b"\0")))
+    assert produce_result(response)["error_code"] == Code.INVALID_RECORD
+    assert (await k.offset(), pools(k)) == (0, (0, 0, 0))
+
+
+@simulated(tail_cache_bytes=0)
+async def test_a_large_batch_is_converted_again_after_a_roll(k, monkeypatch):
+    positions, prepare = [], Appender.prepare
+
+    async def prepare_and_roll(appender, append, position):
+        await prepare(appender, append, position)
+        if not positions:
+            appender.writer._core.set_rolling(roll_age=0.001, roll_bytes=None)
+            await asyncio.sleep(1)
+            appender.writer._core.sender._advance_roll(appender.writer._core.sender.segment)
+            await asyncio.sleep(1)  # for the next ledger
+        positions.append(position)
+
+    monkeypatch.setattr(Appender, "prepare", prepare_and_roll)
+    await k.create()
+    await k.send(b"first")
+    response = await k.call("Produce", **produce_request("t", 0, large_batch()))
+    assert produce_result(response)["base_offset"] == 1
+    assert positions == [1, 0]
+    assert await k.values() == [b"first", *LARGE_VALUES]
 
 
 async def set_quota(k, **quota):

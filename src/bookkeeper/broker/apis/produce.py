@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Generator
+from contextlib import closing
+from enum import Enum, auto
 from functools import partial
+from typing import NamedTuple
 
 from ...topics.acls import Operation, ResourceType
 from ..access.authorizer import TOPIC
 from ..disk_space import DiskSpace
 from ..encoding import wire
-from ..encoding.batches import Decompressor, check_batch
+from ..encoding.batches import STEP_BYTES, Decompressor, check_batch, unpack_batch, validate_in_steps
 from ..encoding.produced import ProducedBatch
 from ..errors import CloseConnection, Code, KafkaError
 from ..memory import Pool
@@ -34,6 +37,23 @@ _WRITE = Operation.WRITE
 
 _UNWRITABLE = RETRIABLE | {Code.POLICY_VIOLATION}
 """The errors of an append that are the partition's fault, not the batch's. The last is that of a sealed stream."""
+
+
+class _Pause(Enum):
+    """A point in a request at which other work should run first."""
+
+    BETWEEN_BATCHES = auto()
+    WITHIN_BATCH = auto()
+
+
+class _Unpacked(NamedTuple):
+    """The outcome of decompressing a batch and validating its records."""
+
+    decompressed_size: int
+    error: KafkaError | None
+
+
+_NOT_UNPACKED = _Unpacked(0, None)
 
 
 class _Produce:
@@ -85,52 +105,94 @@ class ProducerApis:
         """Handle Produce. If the request is large, return an async function that processes the rest of it, which the
         caller must await before starting the connection's next request."""
         steps = self._steps(_Produce(request, reply))
-        return partial(self._finish_steps, steps) if next(steps, False) else None
+        pause = next(steps, None)
+        return None if pause is None else partial(self._finish_steps, pause, steps)
 
-    async def _finish_steps(self, steps: Iterator[bool]) -> None:
-        await self._until_next_step()
-        for _ in steps:
-            await asyncio.sleep(0)
-            await self._until_next_step()
+    async def _finish_steps(self, first_pause: _Pause, steps: Generator[_Pause, None, None]) -> None:
+        with closing(steps):  # after a cancellation, this frees the memory of a batch that has begun
+            await self._until_next_step(first_pause)
+            for pause in steps:
+                await asyncio.sleep(0)
+                await self._until_next_step(pause)
 
-    async def _until_next_step(self) -> None:
-        await self._pool.until_free(may_use_reserve=True)
+    async def _until_next_step(self, pause: _Pause) -> None:
+        if pause is _Pause.BETWEEN_BATCHES:  # a batch that has begun holds memory, and might wait for itself
+            await self._pool.until_free(may_use_reserve=True)
         await take_turn()
 
-    def _steps(self, produce: _Produce) -> Iterator[bool]:
-        """Queue the request's batches. Yield True wherever other work should run first."""
+    def _steps(self, produce: _Produce) -> Generator[_Pause, None, None]:
+        """Queue the request's batches. Yield wherever other work should run first."""
         for number, topic in enumerate(produce.body["topic_data"], 1):
             if not number % ELEMENTS_PER_ITERATION:
-                yield True
+                yield _Pause.BETWEEN_BATCHES
             results: list[Message] = []
             produce.topics.append({"name": topic["name"], "partition_responses": results})
             for data in topic["partition_data"]:
                 has_begun = produce.size > 0
                 if self._work >= WORK_PER_ITERATION or (has_begun and self._must_yield()):
                     self._work = 0
-                    yield True
-                results.append(self._queue(produce, topic["name"], data["index"], data["records"] or b""))
+                    yield _Pause.BETWEEN_BATCHES
+                batch = ProducedBatch(data["records"] or b"")
+                received_size = batch.size
+                unpacked = _NOT_UNPACKED
+                may_be_large = batch.codec or received_size > STEP_BYTES
+                if may_be_large:
+                    unpacked = yield from self._unpack(produce, topic["name"], data["index"], batch)
+                results.append(self._queue(produce, topic["name"], data["index"], batch, unpacked.error))
+                size = received_size + unpacked.decompressed_size
+                produce.size += size
+                self._work += size + BATCH_WORK
         produce.finish_one()
 
-    def _queue(self, produce: _Produce, name: str, index: int, data: bytes) -> Message:
+    def _unpack(
+        self, produce: _Produce, name: str, index: int, batch: ProducedBatch
+    ) -> Generator[_Pause, None, _Unpacked]:
+        """Decompress a batch and validate its records, with a pause whenever the client's slice is used up.
+
+        This decides nothing: the partition or the permissions may change in a pause, so `_queue` checks them again.
+        """
+        output_before = self._decompressor.output_bytes
+        try:
+            produce.access.check(_WRITE, TOPIC, name)
+            partition = self._partitions.get(name, index)
+            self._check(produce)
+            unpack_batch(batch, partition.admission, self._decompressor)
+        except KafkaError as error:
+            return _Unpacked(self._decompressor.output_bytes - output_before, error)
+        decompressed_size = self._decompressor.output_bytes - output_before
+
+        self._pool.take(batch.size)  # many connections may pause with such a batch
+        try:
+            for _ in validate_in_steps(batch):
+                if self._must_yield():
+                    yield _Pause.WITHIN_BATCH
+        except KafkaError as error:
+            return _Unpacked(decompressed_size, error)
+        finally:
+            self._pool.release(batch.size)
+        return _Unpacked(decompressed_size, None)
+
+    def _queue(
+        self, produce: _Produce, name: str, index: int, batch: ProducedBatch, unpacking_error: KafkaError | None
+    ) -> Message:
         """Validate and enqueue a batch. Return its partition response, which is filled in when the append completes."""
-        result, request, batch = {"index": index, "base_offset": -1}, produce.request, ProducedBatch(data)
-        key, before = (name, index, batch.producer_id, batch.producer_epoch), self._decompressor.output_bytes
+        result = {"index": index, "base_offset": -1}
+        request = produce.request
+        key = name, index, batch.producer_id, batch.producer_epoch
         attempt = self._retries.arrived(key, batch.sequence, request.connected_at)
         try:
             produce.access.check(_WRITE, TOPIC, name)
             partition = self._partitions.get(name, index)
             self._check(produce)
-            self._check_space(produce, partition, len(data))
+            self._check_space(produce, partition, len(batch.data))
+            if unpacking_error is not None:
+                raise unpacking_error
             check_batch(batch, partition.admission, self._wall_ms(), self._agreed_time, self._decompressor)
             if batch.transactional_id is not None:
                 batch.transactional_id = _transactional_id(produce)
         except KafkaError as error:
             self._fail(produce, result, attempt, error)
             return result
-        finally:
-            produce.size += (size := len(data) + self._decompressor.output_bytes - before)
-            self._work += size + BATCH_WORK
         self._work += RECORD_WORK * batch.record_count
         produce.outstanding += 1
         self._pool.take(batch.size)

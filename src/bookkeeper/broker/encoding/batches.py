@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from io import BytesIO
 from typing import Any
 
@@ -29,6 +29,9 @@ from ...topics.admission import Admission, Clock, Fault, Violation
 from ..errors import Code, KafkaError
 from . import lz4_frames
 from .produced import ProducedBatch
+
+STEP_BYTES = 1 << 20
+"""So many bytes of records are validated at once, which takes about half a millisecond if each has 100."""
 
 _COMMIT_MARKER = bytes.fromhex("20 00 00 00 08 00000001 0c 000000000000 00")
 """A control record: its length, attributes and two deltas; the key "commit"; a value of zeros; no headers."""
@@ -87,28 +90,16 @@ def check_batch(
     rules. `agreed_time` returns the earliest and latest value of the current time on which the cluster's machines
     agree, or None if that is unknown.
     """
+    if not batch.has_valid_records:
+        unpack_batch(batch, admission, decompressor)
+        try:
+            batch.summary = transcode.validate(batch.records, batch.start, batch.record_count, batch.base_time)
+        except ValueError as error:
+            raise _malformed(error) from None
+        batch.has_valid_records = True
     data = batch.data
-    if not kafka_header.is_one_batch(data):
-        raise _framing_error(data)
-    violation = admission.check_size(len(data))  # before any work that grows with it
-    if violation:
-        raise _refusal(violation)
-    if not kafka_header.has_valid_checksum(data):
-        raise KafkaError(Code.CORRUPT_MESSAGE, "the checksum of the batch is wrong")
-    is_control_batch = batch.attributes & CONTROL  # only brokers write those
-    if is_control_batch or not batch.has_valid_numbers():
-        raise KafkaError(Code.INVALID_RECORD, "the header of the batch is invalid")
-
     codec = batch.codec
-    if codec:
-        batch.records = decompressor.decompress(codec, memoryview(data)[HEADER_SIZE:])
-        batch.start = 0
-        batch.size += len(batch.records)
-    try:
-        summary = transcode.validate(batch.records, batch.start, batch.record_count, batch.base_time)
-    except ValueError as error:
-        raise KafkaError(Code.INVALID_RECORD, f"the batch has a malformed record: {error}") from None
-    batch.summary = summary
+    summary = batch.summary
 
     uses_append_time = admission.replaces_times
     time_range = None if uses_append_time else (summary.min_time, summary.max_time)
@@ -126,6 +117,48 @@ def check_batch(
         _rewrite(batch, compress(codec, batch.records))
     elif uses_append_time or has_flags or batch.max_time != summary.max_time:
         _rewrite(batch, data[HEADER_SIZE:])
+
+
+def unpack_batch(batch: ProducedBatch, admission: Admission, decompressor: Decompressor) -> None:
+    """Check a batch's size, checksum and header, and decompress its records. Raises `KafkaError`."""
+    data = batch.data
+    if not kafka_header.is_one_batch(data):
+        raise _framing_error(data)
+    violation = admission.check_size(len(data))  # before any work that grows with it
+    if violation:
+        raise _refusal(violation)
+    if not kafka_header.has_valid_checksum(data):
+        raise KafkaError(Code.CORRUPT_MESSAGE, "the checksum of the batch is wrong")
+    is_control_batch = batch.attributes & CONTROL  # only brokers write those
+    if is_control_batch or not batch.has_valid_numbers():
+        raise KafkaError(Code.INVALID_RECORD, "the header of the batch is invalid")
+
+    if batch.codec:
+        batch.records = decompressor.decompress(batch.codec, memoryview(data)[HEADER_SIZE:])
+        batch.start = 0
+        batch.size += len(batch.records)
+
+
+def validate_in_steps(batch: ProducedBatch) -> Iterator[None]:
+    """Validate an unpacked batch's records ahead of `check_batch`. Raises `KafkaError`.
+
+    If they are many, this yields before each step.
+    """
+    try:
+        validator = transcode.Validator(batch.records, batch.start, batch.record_count, batch.base_time)
+        is_large = len(batch.records) > STEP_BYTES
+        if is_large:
+            yield  # decompressing them was a step too
+        while validator.advance(STEP_BYTES):
+            yield
+    except ValueError as error:
+        raise _malformed(error) from None
+    batch.summary = validator.summary
+    batch.has_valid_records = True
+
+
+def _malformed(error: ValueError) -> KafkaError:
+    return KafkaError(Code.INVALID_RECORD, f"the batch has a malformed record: {error}")
 
 
 def is_portable(codec: int, batch: bytes | memoryview) -> bool:

@@ -24,6 +24,8 @@ class ProducedBatch:
         self.size = len(data)
         """The bytes that the batch holds in memory, including its decompressed copy."""
         self.summary = _NO_RECORDS
+        self.has_valid_records = False
+        """Whether the records are decompressed and validated, and `summary` describes them."""
         self.append_time = -1
         """The timestamp of all records on a topic with `LogAppendTime`, else -1."""
         self.reported_time = -1

@@ -8,7 +8,9 @@ taken from it.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Hashable, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
+from functools import partial
+from typing import NamedTuple
 
 from ... import EndOfStreamError
 from ...streams.dlsn import DLSN
@@ -26,6 +28,7 @@ from ...topics.partition_writer import Entry, OpenSegment, PartitionWriter
 from ...topics.transactions.stable import StableOffset
 from ..encoding.produced import ProducedBatch
 from ..errors import Code, KafkaError, kafka_error
+from ..network.pacing import take_turn
 from .producers import ProducerTable
 from .shared import Shared
 
@@ -46,12 +49,19 @@ Outcome = Callable[[int | KafkaError], None]
 """Receives the offset of a batch once it is durable, -1 for a stored batch whose offset is unknown, or the error."""
 
 
+class _Converted(NamedTuple):
+    """The entries of a batch, which are valid only after so many records of a segment."""
+
+    position: int
+    entries: list[Entry]
+
+
 class _Append:
     """The part of a producer's batch that is in the stream writer. Implements `accumulator.EncodedBatch`."""
 
     __slots__ = (
         "account", "appender", "batch", "count", "done", "epoch", "first_txid", "followers", "last_txid", "marker",
-        "offset", "result", "segment_bytes", "size",
+        "offset", "prepared", "result", "segment_bytes", "size",
     )  # fmt: skip
 
     def __init__(
@@ -75,6 +85,15 @@ class _Append:
         self.epoch = self.segment_bytes = 0
         self.followers: tuple[Callable[[Exception | None], object], ...] = ()
         """Each gets the writer's failure, or None once this batch is durable."""
+        self.prepared: _Converted | None = None
+
+    def preparation(self, position: int) -> Awaitable[None] | None:
+        """Return the conversion of a batch that is too large to be stored whole, unless that is done."""
+        is_large = len(self.batch.records) - self.batch.start > kafka_batch.MAX_BYTES
+        is_prepared = self.prepared is not None and self.prepared.position == position  # a roll changes the position
+        if not is_large or is_prepared:
+            return None
+        return self.appender.prepare(self, position)
 
     def encode(self, segment: OpenSegment, position: int, entry: int) -> Sequence[Entry]:
         scheduler = self.appender.scheduler
@@ -246,6 +265,10 @@ class Appender:
             head = encode_record(marker.encode() if marker else b"", append.first_txid, position, CONTROL)
             payload = encode_batch_entry(head, batch.data, len(batch.records) - batch.start, batch.codec)
             entries.append((payload, append.count, 1 if marker else 0))
+        elif append.prepared is not None:
+            assert append.prepared.position == position
+            entries += append.prepared.entries
+            append.prepared = None
         else:
             entries += self._convert(append, position)
         for payload, _, _ in entries:
@@ -258,20 +281,37 @@ class Appender:
         fits = size <= kafka_batch.MAX_BYTES and batch.record_count == append.count <= kafka_batch.MAX_RECORDS
         return fits and (size >= WHOLE_FROM or self._buggify("broker: a small batch kept whole", 0.7))
 
-    def _convert(self, append: _Append, position: int) -> list[Entry]:
+    async def prepare(self, append: _Append, position: int) -> None:
+        """Convert a large batch ahead of `encode`, in its producer's turns. The stream writer's task calls this."""
+        convert = partial(self._convert_in_steps, append, position)
+        if append.account is None:
+            await convert()
+        else:
+            await self.scheduler.run(append.account, convert)
+
+    async def _convert_in_steps(self, append: _Append, position: int) -> None:
+        entries = []
+        for entry in self._convert(append, position):
+            entries.append(entry)
+            if append.account is None:  # it takes no turns
+                await asyncio.sleep(0)
+            else:
+                await take_turn()
+        append.prepared = _Converted(position, entries)
+
+    def _convert(self, append: _Append, position: int) -> Iterator[Entry]:
         """Encode a batch's records as those of a stream, after its marker."""
-        batch, entries, prefix = append.batch, [], b""
+        batch, prefix = append.batch, b""
         tiny = self._buggify("broker: an entry for each record", 0.2)
         if append.marker is not None:
             prefix = encode_record(append.marker.encode(), append.first_txid, position, CONTROL)
             if tiny or len(batch.records) >= INLINE_MARKER_BELOW:
-                entries.append(self.writer.entry(prefix, 0, 0))
+                yield self.writer.entry(prefix, 0, 0)
                 prefix = b""
         builder = EntryBuilder(self.writer.keyed, position, append.first_txid, prefix, 1 if tiny else ENTRY_BYTES)
         skip = batch.record_count - append.count
-        for body, count in builder.convert(batch.records, batch.start, skip, batch.base_time, batch.append_time >= 0):
-            entries.append(self.writer.entry(body, count, batch.codec))
-        return entries
+        for body, count in builder.entries(batch.records, batch.start, skip, batch.base_time, batch.append_time >= 0):
+            yield self.writer.entry(body, count, batch.codec)
 
     def _snapshot(self, entry: int) -> bytes:
         now = self._clock.cached()

@@ -11,6 +11,7 @@ A stream record is a 20-byte header (spec streams §5.2) and a payload, which on
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any, Final, final
 
 from librt.strings import BytesWriter, read_i32_be, read_i64_be, write_i32_be, write_i64_be, write_i64_le
@@ -133,38 +134,61 @@ class Summary:
 
 def validate(data: bytes, start: int, count: int, base_time: int) -> Summary:
     """Check that `data[start:]` consists of `count` records. Raises `ValueError`."""
-    if not -MAX_TIMESTAMP < base_time < MAX_TIMESTAMP:
-        raise ValueError("the timestamp is out of range")
-    source, summary, base = _Cursor(data, start), Summary(), i64(base_time)
-    for index in range(i64(count)):
-        size = source.signed()
-        source.at = source.skip(size)
-        end = source.at + size
-        source.skip(1)
-        time = base + source.signed()
-        if source.signed() != index:
-            raise ValueError("the offset deltas are not consecutive")
-        key, value = source.skip_nullable(), source.skip_nullable()
-        headers_start = source.at
-        headers = source.signed()
-        for _ in range(headers):
-            source.take(source.signed()).decode()  # readers of the stream treat other names as corruption
-            source.skip_nullable()
-        if source.at != end or headers < 0:
-            raise ValueError("the length of a record is wrong")
-        stored = 12 + max(value, 0) + (end - headers_start if headers else 0)
-        summary.largest = max(summary.largest, stored if key < 0 else stored + _varint_size(key) + key)
-        summary.first_time = summary.first_time if index else time
-        summary.max_time = max(summary.max_time, time)
-        if time != _NO_TIMESTAMP:
-            summary.min_time = min(summary.min_time, time)
-        summary.values_only = summary.values_only and key < 0 and value >= 0 and not headers
-        summary.all_keyed = summary.all_keyed and key >= 0
-    if source.at != source.end:
-        raise ValueError("the record count is wrong")
-    if summary.min_time <= -MAX_TIMESTAMP or summary.max_time >= MAX_TIMESTAMP:
-        raise ValueError("a timestamp is out of range")
-    return summary
+    validator = Validator(data, start, count, base_time)
+    validator.advance(len(data))
+    return validator.summary
+
+
+@final
+class Validator:
+    """Does the work of `validate` in steps."""
+
+    def __init__(self, data: bytes, start: int, count: int, base_time: int) -> None:
+        if not -MAX_TIMESTAMP < base_time < MAX_TIMESTAMP:
+            raise ValueError("the timestamp is out of range")
+        self.summary = Summary()
+        """Of the records so far."""
+        self._source = _Cursor(data, start)
+        self._count: i64 = count
+        self._checked: i64 = 0
+        self._base_time: i64 = base_time
+
+    def advance(self, step_bytes: i64) -> bool:
+        """Check about `step_bytes` of further records, and return whether any are left. Raises `ValueError`."""
+        source, summary = self._source, self.summary
+        stop = source.at + step_bytes
+        for index in range(self._checked, self._count):
+            if source.at > stop:
+                self._checked = index
+                return True
+            size = source.signed()
+            source.at = source.skip(size)
+            end = source.at + size
+            source.skip(1)
+            time = self._base_time + source.signed()
+            if source.signed() != index:
+                raise ValueError("the offset deltas are not consecutive")
+            key, value = source.skip_nullable(), source.skip_nullable()
+            headers_start = source.at
+            headers = source.signed()
+            for _ in range(headers):
+                source.take(source.signed()).decode()  # readers of the stream treat other names as corruption
+                source.skip_nullable()
+            if source.at != end or headers < 0:
+                raise ValueError("the length of a record is wrong")
+            stored = 12 + max(value, 0) + (end - headers_start if headers else 0)
+            summary.largest = max(summary.largest, stored if key < 0 else stored + _varint_size(key) + key)
+            summary.first_time = summary.first_time if index else time
+            summary.max_time = max(summary.max_time, time)
+            if time != _NO_TIMESTAMP:
+                summary.min_time = min(summary.min_time, time)
+            summary.values_only = summary.values_only and key < 0 and value >= 0 and not headers
+            summary.all_keyed = summary.all_keyed and key >= 0
+        if source.at != source.end:
+            raise ValueError("the record count is wrong")
+        if summary.min_time <= -MAX_TIMESTAMP or summary.max_time >= MAX_TIMESTAMP:
+            raise ValueError("a timestamp is out of range")
+        return False
 
 
 def value_prefixes(data: bytes, start: int) -> set[bytes]:
@@ -343,20 +367,35 @@ class EntryBuilder:
         self._keyed = keyed
         self._position: i64 = position
         self._txid: i64 = txid
-        self._entries: list[tuple[bytes, int]] = []
         self._count: i64 = 0
         self._out = BytesWriter()
         self._out.write(prefix)
 
     def convert(self, data: bytes, start: int, skip: int, base_time: int, same_time: bool) -> list[tuple[bytes, int]]:
         """Convert a batch's records, except the first `skip`, and return each entry body with its record count."""
-        records, out = _Records(data, start, base_time, same_time), self._out
+        return list(self.entries(data, start, skip, base_time, same_time))
+
+    def entries(
+        self, data: bytes, start: int, skip: int, base_time: int, same_time: bool
+    ) -> Iterator[tuple[bytes, int]]:
+        """Like `convert`, but convert the records of each entry only when that is asked for."""
+        records = _Records(data, start, base_time, same_time)
         for _ in range(skip):
             records.source.skip(records.source.signed())
-        while records.advance():
+        has_record = records.advance()
+        while True:
+            has_record = has_record and self._fill(records)
+            yield self._seal()
+            if not has_record:
+                return
+
+    def _fill(self, records: _Records) -> bool:
+        """Add the current record and those after it, until the entry is full. Return whether any are left."""
+        out = self._out
+        while True:
             size: i64 = records.keyed_size() if self._keyed else records.value_size
             if self._count and len(out) + _RECORD_HEADER + size > self._entry_bytes:
-                self._seal()
+                return True
             self._count += 1
             self._position += 1
             self._txid = max(self._txid, records.time)
@@ -367,13 +406,14 @@ class EntryBuilder:
                 records.write_keyed(out)
             else:
                 records.write_value(out)
-        self._seal()
-        return self._entries
+            if not records.advance():
+                return False
 
-    def _seal(self) -> None:
-        self._entries.append((self._out.getvalue(), self._count))
+    def _seal(self) -> tuple[bytes, int]:
+        entry = self._out.getvalue(), int(self._count)
         self._out.truncate(0)
         self._count = 0
+        return entry
 
 
 def _at_least(lowest: i64, length: i64) -> i64:

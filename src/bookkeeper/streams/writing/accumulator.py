@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from itertools import repeat
@@ -148,6 +148,12 @@ class EncodedBatch(Protocol):
     first_txid: int
     last_txid: int
 
+    def preparation(self, position: int) -> Awaitable[None] | None:
+        """Return work to await before `encode` is called with this position, or None if none is left.
+
+        It keeps a large batch from being encoded in one long step. A batch below `BATCH_BYTES` may not be asked.
+        """
+
     def encode(self, segment: OpenSegment, position: int, entry: int) -> Sequence[EncodedEntry]:
         """Like `EncodedRecords.encode`, for this segment."""
 
@@ -163,6 +169,9 @@ class AwaitedBatch:
         self.count, self.size = records.count, records.size
         self.first_txid, self.last_txid = records.first_txid, records.last_txid
         self.future: asyncio.Future[DLSN] = asyncio.get_running_loop().create_future()
+
+    def preparation(self, position: int) -> Awaitable[None] | None:  # noqa: ARG002
+        return None
 
     def encode(self, segment: OpenSegment, position: int, entry: int) -> Sequence[EncodedEntry]:  # noqa: ARG002
         return self._records.encode(position, entry)

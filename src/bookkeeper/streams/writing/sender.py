@@ -284,7 +284,12 @@ class Sender:
             elif segment is not None and self._leave_timer.expired and self._preparing is None:
                 await self._leave_read_only(segment)
             elif item is not None:
-                self._send(segment or await self._start_for(item), item)
+                segment = segment or await self._start_for(item)
+                preparation = None if isinstance(item, Batch) else item.preparation(segment.packer.records)
+                if preparation is not None:
+                    await preparation
+                    continue  # the segment may have failed meanwhile, or be due to roll
+                self._send(segment, item)
                 if (sent_bytes := sent_bytes + item.size) >= BATCH_BYTES:
                     sent_bytes = 0
                     await asyncio.sleep(0)
