@@ -102,7 +102,8 @@ class StoredAbortedIndex:
         """
 
         async def update(tx: TreeTransaction) -> None:
-            if self._mark_path is not None:  # all paths are known, so one request can read them
+            # From the second write on, one request reads the record, the mark, and the head, which is a page's parent.
+            if self._mark_path is not None:
                 await tx.prefetch([path, self._paths.aborted, self._mark_path])
             node = await tx.get(path)
             data = change(node)

@@ -131,7 +131,8 @@ class LedgerAllocator(Generic[L]):
         await self._announce(ledger)
         self._ready = ledger
         self._step(Event.MADE)
-        if self._leftover_id is not None:  # the record no longer names it, so its former owner cannot use it
+        # The new id has replaced the leftover's in the `allocation` record, so no former owner can use that ledger now.
+        if self._leftover_id is not None:
             leftover_id = self._leftover_id
             self._leftover_id = None
             await self._delete(leftover_id)
@@ -147,7 +148,7 @@ class LedgerAllocator(Generic[L]):
         try:
             written = await self._commit([Write(self._path, encode_number(ledger_id), self._version)])
         except (RecordChanged, NoSuchRecord, NotOwnerError, LockError) as error:
-            # The write was refused, so the next writer will not find this ledger in the record and delete it.
+            # The record never got this id, so the next writer cannot clean the ledger up. Delete it here.
             self._step(Event.LOST)
             self._given_up = ledger
             await self._delete(ledger_id)
@@ -184,7 +185,7 @@ class LedgerAllocator(Generic[L]):
         """Record that a segment failed to start. Keep its ledger for a retry only if it is certainly still unused."""
         # Any other exception, such as a cancellation, may have interrupted a commit that the store has applied.
         is_outcome_unknown = not isinstance(error, BookKeeperError) or getattr(error, "maybe_applied", False)
-        has_new_owner = isinstance(error, NotOwnerError)  # who deletes the ledger as a leftover
+        has_new_owner = isinstance(error, NotOwnerError)  # the new owner deletes the ledger as a leftover
         if is_outcome_unknown or has_new_owner:
             self._step(Event.LOST)
             self._given_up = self._ready

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Container, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -122,9 +122,11 @@ class CompactionLedgers:
     async def allow_compaction(self, tx: TreeTransaction) -> None:
         """Raise `Overtaken` if the stream is being deleted, and make the commit fail if its deletion begins.
 
-        The commit also creates the directory `compaction`, whose existence shows that the stream may be compacted.
+        A deleting client announces itself by storing the path of its lock member as the data of the directory
+        `compaction` (`stop_compactions`). If that directory is missing, the commit creates it, because its existence
+        shows that the stream may be compacted.
         """
-        directory = await tx.get(self._paths.compaction)  # a deletion writes it, in `stop_compactions`
+        directory = await tx.get(self._paths.compaction)
         if directory is None:
             tx.make(self._paths.compaction)
             return
@@ -190,7 +192,7 @@ class CompactionLedgers:
             return 0.0
         heartbeat_ms, _, encoded_source = node.data.partition(b"\n")
         has_heartbeat = heartbeat_ms.isdigit()
-        if not has_heartbeat:
+        if not has_heartbeat:  # the record is not as `_encode_draft` writes it, so nothing shows a running compaction
             return 0.0
         is_source_current = decode_segment(encoded_source) in segments
         if not is_source_current:  # the segment that the draft copies has changed or is gone
@@ -214,20 +216,28 @@ class CompactionLedgers:
 
         was_withdrawn = await transact(self._tree, withdraw)
         if was_withdrawn:
-            await self.delete(unused)
+            await self._delete_ledgers_and_record(unused, kept_ids=())
 
     async def delete(self, record: TrackingRecord, segments: Sequence[SegmentMetadata] = ()) -> None:
         """Delete the ledgers that a record tracks, and then the record.
 
-        Ledgers that `segments` still use are kept, because Java's truncation can write outdated segment metadata back.
+        `segments` are the stream's current segments, whose ledgers are kept. A segment can use a replaced ledger again,
+        because Java's truncation can write outdated segment metadata back.
         """
         used_ids = {segment.stored_ledger_id for segment in segments}
-        if record.kind == DRAFT and record.ledger_id not in used_ids:
-            await self.discard(record.ledger_id)  # its compaction may be about to commit it
-            return
+        is_uncommitted_draft = record.kind == DRAFT and record.ledger_id not in used_ids
+        if is_uncommitted_draft:
+            # A running compaction could still commit the draft. `discard` rules that out before it deletes the ledger.
+            await self.discard(record.ledger_id)
+        else:
+            # The ledgers are replaced or unused. Or a segment uses the draft's ledger, and only the record is deleted.
+            await self._delete_ledgers_and_record(record, kept_ids=used_ids)
+
+    async def _delete_ledgers_and_record(self, record: TrackingRecord, kept_ids: Container[int]) -> None:
+        """Delete a record's ledgers apart from `kept_ids`, and then the record."""
         tracked = await _tracked_ledgers(self._tree, record)
         for ledger_id, check in tracked.items():
-            if ledger_id in used_ids:
+            if ledger_id in kept_ids:
                 continue
             is_gone = await self._ledgers.delete(ledger_id, check)  # False if another ledger has taken the id
             if is_gone:
@@ -243,7 +253,9 @@ class CompactionLedgers:
         """
 
         async def store(tx: TreeTransaction) -> None:
-            if await tx.get(lock_member) is not None:  # otherwise the deletion reports the lost lock
+            # A caller that has lost the lock stores nothing, and learns of the loss from its `LockedDeletion`.
+            holds_lock = await tx.get(lock_member) is not None
+            if holds_lock:
                 tx.put(self._paths.compaction, lock_member.encode())
 
         await transact(self._tree, store)

@@ -171,7 +171,8 @@ async def _read_ledger(ledgers: StreamLedgers, ledger_id: int, segment: SegmentM
         found = await ledgers.versioned_metadata(ledger_id)
     except NoSuchLedgerOnMetadataError:
         return None
-    except MetadataSerializationError:  # damaged metadata is deleted whatever its creator's id is
+    except MetadataSerializationError:
+        # The creator's id is unreadable. Any will do here, because damaged metadata is deleted without that check.
         return _Ledger(ReleasedLedger(ledger_id, own_creator_id, version=None))
 
     metadata = found.value
@@ -182,7 +183,7 @@ async def _read_ledger(ledgers: StreamLedgers, ledger_id: int, segment: SegmentM
         belongs_to_stream = is_ledger_of_segment(metadata)
     if not belongs_to_stream:
         return None
-    creator_id = metadata.custom_metadata.get(MARK, own_creator_id)  # preparing stores ours if the ledger has none
+    creator_id = metadata.custom_metadata.get(MARK, own_creator_id)  # `_prepare` stores ours if there is none
     return _Ledger(
         ReleasedLedger(ledger_id, creator_id, found.version),
         needs_fencing=segment is not None and not metadata.closed,
@@ -202,10 +203,10 @@ async def _delete_records(tx: TreeTransaction, stream: StreamContents, ledgers: 
     # The records outside the stream's root: its settings, truncation mark and index of offloaded segments.
     for path, directory in paths.external_records(stream.incarnation).items():
         node = await tx.get(path)
-        # An index can exist only if an offload job has just created it. It may have children, which would fail the
-        # commit, so it is left to maintenance (`stale_records`).
-        is_left_to_sweep = node is not None and directory.has_nested_children
-        if not is_left_to_sweep:
+        # Only the offload index can have children, which would fail the commit. It was deleted or found missing
+        # earlier, so it exists only if an offload job has just created it. Maintenance sweeps it (`stale_records`).
+        is_new_offload_index = node is not None and directory.has_nested_children
+        if not is_new_offload_index:
             tx.delete(path)
 
     await retire_name(tx, paths)  # so that a later stream of this name rejects this one's positions
@@ -254,7 +255,8 @@ class LockedDeletion:
                     raise
                 step_size //= 2
                 continue
-            # A step has either unprepared ledgers, after which the next round repeats it, or released ones.
+            # At most one of these two lists has ledgers. With unprepared ones the step has changed nothing, and the
+            # next round repeats it.
             await gather_bounded(self._prepare, step.unprepared, AT_ONCE)
             tracking_paths = await delete_released(self._ledgers, self._paths.namespace, step.released)
             await delete_paths(self._tree, tracking_paths)
@@ -309,6 +311,7 @@ class LockedDeletion:
         rest_of_page = segments[count:]
         if rest_of_page:
             mark = await load_mark(self._tree, self._paths)  # the new page must not undo a concurrent truncation
+            # There are no `old_names`, because the loop above deletes the old page.
             replace_with_pages(tx, self._paths, mark, old_names=(), segments=rest_of_page)
         for ledger in ledgers:
             release(tx, self._paths.namespace, ledger.released)
@@ -382,7 +385,8 @@ async def find_idle(
     async def read_ledgers(stream: StreamContents) -> list[_Ledger]:
         return await _read_ledgers(ledgers, stream.segments, stream.allocated_ledger_id)
 
-    # These three reads are independent, so they share one round trip. The first is only cached, for the commit.
+    # These three reads are independent, so they share one round trip. `prefetching` only fills the transaction's
+    # cache for the commit, so `overlapped` returns just the result of `reading`.
     prefetching = tx.prefetch(_released_paths(candidates))
     reading = gather_bounded(read_ledgers, candidates, AT_ONCE)
     ledger_lists, confirmation = await both(overlapped(prefetching, reading), confirm())

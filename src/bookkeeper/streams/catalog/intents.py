@@ -119,8 +119,9 @@ class RecordedLedgers:
         await self._ledgers.close(ledger)
 
     async def delete(self, ledger_id: int, check: LedgerCheck = is_unused) -> None:
-        """Delete an unused ledger if it exists and passes `check`, and then its intent."""
-        if await self._ledgers.delete(ledger_id, check):
+        """Delete an unused ledger if it exists, and then its intent. Both stay if `check` rejects the ledger."""
+        is_gone = await self._ledgers.delete(ledger_id, check)
+        if is_gone:
             await self._forget(ledger_id)
 
     def link(self, ledger_id: int) -> Operation:

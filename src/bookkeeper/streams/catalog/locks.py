@@ -212,7 +212,8 @@ class LogLock:
         Raises `NotOwnerError` after `timeout` seconds. None waits indefinitely, and 0 does not wait for another client.
         """
         may_wait = timeout != 0
-        if not may_wait:  # joining the queue in vain would tell the owner that the lock is contended
+        if not may_wait:
+            # Look before joining the queue. A new member, however brief, wakes an owner that waits in `contended`.
             owner = await self._owner()
             is_held_by_another = owner is not None and owner not in self._former
             if is_held_by_another:
@@ -260,6 +261,8 @@ class LogLock:
         """Return once no other client is ahead of `member` in the queue.
 
         If one is ahead and `wait` is False, raise `NotOwnerError`. Raises `LockError` if `member` has expired.
+        A *leftover* is this lock's own member from an earlier session, which the store has not expired yet. If it heads
+        the queue, it is skipped.
         """
         own_name = member.path.rpartition("/")[2]
         while True:  # each round follows the departure of a member that was ahead
@@ -271,14 +274,14 @@ class LogLock:
                 return
 
             owner = await self._identity(ahead[0])
-            is_own_leftover = owner in self._former  # the store has not yet expired this lock's previous session
+            is_own_leftover = owner in self._former
             if is_own_leftover:
                 is_next_in_queue = len(ahead) == 1
                 if is_next_in_queue:
                     return
-                owner = await self._identity(ahead[1])  # this client gets the lock when the leftover expires
+                owner = await self._identity(ahead[1])  # the client behind the leftover counts as the owner
 
-            has_owner_left = owner is None  # since the listing, which the next round repeats
+            has_owner_left = owner is None  # it has left since the listing, so the next round lists again
             if wait:
                 self.on_queued()
                 predecessor = ahead[-1]
@@ -335,7 +338,9 @@ class LogLock:
         """Reacquire the lock after each lost session, until another client owns it."""
         pauses = Pauses(BACKOFF)
         while True:
-            await member.lost.wait()  # returns at once after a failed attempt, so the loop also retries
+            # After a failed attempt, `member` is still one whose session has ended. This wait then returns at once, and
+            # the round is a retry.
+            await member.lost.wait()
             self._former.add(Identity(self._client, member.session))
             self.on_change()
             try:

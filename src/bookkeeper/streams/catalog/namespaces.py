@@ -58,7 +58,8 @@ async def unbind(tree: RecordTree, path: str, *, force: bool = False) -> None:
     """Erase the cluster address that `bind` has stored for a namespace.
 
     Raises `NamespaceNotBoundError` if there is no such record, and `NamespaceNotEmptyError` if there are streams,
-    unless `force` is set.
+    unless `force` is set. That check does not stop a client that has the namespace open from creating a stream during
+    this call or after it. Such a stream is kept, and is accessible again once the namespace is bound.
     """
 
     async def remove_binding(tx: TreeTransaction) -> None:

@@ -80,9 +80,9 @@ async def add_copy(tree: RecordTree, paths: LogPaths, incarnation: int, copy: Of
         is_segment_truncated = copy.segment.number < mark.before.segment
         if is_segment_truncated:
             raise SegmentTruncatedError(f"stream {paths.name} was truncated during the offload; run it again")
-        # Writing the unchanged mark gives it a new version. That fails a concurrent retention which has read the index
-        # without this copy, and makes it read again. Otherwise it could truncate later segments that have no copy, and
-        # leave a gap between this copy and the rest of the stream.
+        # Retention may have read the index just before this commit, and so not know of this copy. It could then
+        # truncate later segments that have no copy, and leave a gap between this copy and the rest of the stream.
+        # Writing the unchanged mark raises the mark's version, so retention's commit fails and retention reads again.
         store_mark(tx, mark)
         tx.put(path, encode_offloaded(copy))
 

@@ -84,7 +84,7 @@ def _pageable_numbers(names: Sequence[str]) -> list[int]:
             numbers.clear()  # a page's segments are consecutive, so only those after the last merged one qualify
         elif suffix.isdecimal():  # `logrecs_<number>`, and so neither a page nor a segment in progress
             numbers.append(int(suffix))
-    return numbers[:-UNPAGED]
+    return numbers[:-UNPAGED]  # the newest keep their own records
 
 
 async def _move_into_page(tree: RecordTree, paths: LogPaths, first: int, tx: TreeTransaction) -> bool:
@@ -105,7 +105,10 @@ async def _move_into_page(tree: RecordTree, paths: LogPaths, first: int, tx: Tre
 
 
 async def _commit_page(tx: TreeTransaction, paths: LogPaths, mark: Mark, segments: Sequence[SegmentMetadata]) -> None:
-    """Replace the segments' records with one page, or with smaller pages if the store's transactions are too small."""
+    """Replace the segments' records with one page, or with smaller pages if the store's transactions are too small.
+
+    Each page is committed at once and on its own, provided that `mark` is unchanged.
+    """
     deletions = [Delete(paths.segment(completed_name(segment.number))) for segment in segments]
     operations: list[Operation] = [Check(mark.path, mark.version), *deletions, create_page(paths, segments)]
     is_indivisible = len(segments) == 1

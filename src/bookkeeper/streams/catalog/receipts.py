@@ -162,6 +162,7 @@ class Receipts:
             receipt_ledgers = self._ledgers.for_receipts(RECEIPT_KEY, write_quorum, ack_quorum)
             ledger = await receipt_ledgers.create_marked(ledger_id)
         except (RecordExists, LedgerExistError):
+            # A record that was created above stays until it expires. Expiry spares a ledger of another creator.
             return None
         return Receipt(self._ledgers, ledger, f"{period}/{ledger_id}")
 
@@ -169,8 +170,8 @@ class Receipts:
         """Create a receipt's record. The first of a period also expires old receipts, in case no maintenance runs."""
         is_first_of_period = await create_new(self._tree, self._record_path(period, ledger_id), data)
         if is_first_of_period:  # the period's directory was missing
-            # The caller's change waits for this, so the work is bounded. Two periods for each new one can still
-            # shrink a backlog.
+            # The caller's change waits for the expiry, so the work is bounded. Expiring two old periods for each new
+            # period still shrinks a backlog.
             with suppress(TimeoutError):
                 async with asyncio.timeout(EXPIRY_SECONDS):
                     await self.expire(max_periods=2)
@@ -201,7 +202,10 @@ class Receipts:
         return min(wanted.write_quorum, cluster_size), min(wanted.ack_quorum, cluster_size)
 
     async def enlist(self, ledger_id: int, creator_id: bytes, *, expired: bool) -> None:
-        """Have an existing ledger deleted when today's receipts are, or with `expired` by the next expiry."""
+        """Create the record that makes an existing ledger expire like a receipt.
+
+        The ledger is deleted with the receipts of the current period, or with `expired` by the next call of `expire`.
+        """
         period = RELEASED_PERIOD if expired else await self._current_period()
         await create_if_missing(self._tree, self._record_path(period, ledger_id), creator_id)
 
@@ -210,6 +214,7 @@ class Receipts:
     async def discard(self, name: str) -> None:
         """Delete a receipt before it expires, unless it is pinned. `name` is its `Receipt.name`."""
         period, _, ledger_id = name.partition("/")
+        # A pinned receipt moves to `current_period`. Passing the receipt's own period leaves it where it is.
         await self._delete_unless_pinned(int(period), int(ledger_id), current_period=int(period))
 
     async def expire(self, max_periods: int | None = None) -> None:

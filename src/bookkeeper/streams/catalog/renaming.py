@@ -61,6 +61,7 @@ class Renaming:
             await drop_name(self._tree, self._source)
 
     async def _rename_at_once(self, tx: TreeTransaction) -> None:
+        """Move the whole stream in one transaction. `_move_other_records` checks that nobody else uses it."""
         await self._claim_new_name(tx)
         await self._move_segments(tx, await tx.children(self._source.segments))
         await self._move_other_records(tx)
@@ -112,9 +113,11 @@ class Renaming:
             raise StreamExistsError(f"stream {self._target.name} already exists")
 
         await retire_name(tx, self._source)  # so that a later stream of the old name rejects this one's positions
+        # If an earlier stream had either name, readers may still hold that stream's positions. The record `reused`
+        # gives new segments a tag, which tells their positions from those. `stream.retired` is from before this rename.
         either_name_was_used = stream.retired or await is_retired(self._tree, self._target)
         if either_name_was_used:
-            tx.make(self._target.reused)  # so that positions in new segments differ from an earlier stream's
+            tx.make(self._target.reused)
 
         await self._end_incarnation(tx, stream.incarnation)
 
@@ -145,14 +148,18 @@ class Renaming:
             await _move(tx, self._source.segment(name), self._target.segment(name))
 
     async def _move_other_records(self, tx: TreeTransaction) -> None:
-        """Move the stream's records apart from its segments, and release the caller's lock."""
+        """Move the stream's records apart from its segments, and release the caller's lock.
+
+        Raises `LockError` if another client uses the stream.
+        """
         records = await self._read_source(tx)
         for path, node in records.items():
             await tx.get(path)  # makes the commit fail if the record has changed, so that no update is lost
             tx.delete(path)
             new_path = self._target.root + path.removeprefix(self._source.root)
             if path == self._source.root:
-                # A rename in steps has created the root. Writing it would change its write id, the incarnation.
+                # After `_begin_steps` the new root exists, and `make` leaves it alone. Writing the root again would
+                # change its write id, which is the stream's incarnation.
                 tx.make(new_path, node.data)
             elif path == self._source.version:
                 tx.put(new_path, LAYOUT_VERSION)  # replaces the two names, and so lets clients in again

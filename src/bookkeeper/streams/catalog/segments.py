@@ -63,7 +63,7 @@ class LogHead:
         max_txid = max(last_txid, self.max_txid)
         changes = [
             *self._completion(number, data),
-            self._write_max_segment(max_segment),
+            self._write_max_segment(max_segment),  # even if unchanged, so that the commit fails after a takeover
             self._write_max_txid(max_txid),
         ]
         await self._commit(changes, max_segment=max_segment, max_txid=max_txid)

@@ -147,9 +147,9 @@ async def delete_sink_if_unused(tree: RecordTree, namespace: str, sink: str) -> 
         if not await _are_targets_gone(tx, namespace, marker):
             return None
         if marker.state is State.PUBLISHING:
-            # A publish of several transactions is unfinished, and without its streams always will be. Clean-up spares
-            # the runs that such a marker names, so erase only the marker. A later call deletes the sink, once
-            # clean-up has deleted its runs.
+            # A publish of several transactions is unfinished, and can never finish because its streams are gone. The
+            # sink cannot be deleted while it has runs, and clean-up spares the runs that this marker names. So erase
+            # only the marker. Clean-up then deletes the runs, and a later call deletes the sink.
             tx.put(path, b"")
             return marker
         was_deleted = await _delete_unless_it_has_runs(tx, path)
@@ -161,7 +161,8 @@ async def delete_sink_if_unused(tree: RecordTree, namespace: str, sink: str) -> 
 async def _are_targets_gone(tx: TreeTransaction, namespace: str, marker: Marker) -> bool:
     """Return whether all streams that a sink has published to are gone. The commit then fails if one is created.
 
-    Return False if the marker does not list them, as those of earlier releases do not.
+    A target is the name of a stream, or of a directory of streams. Return False if the targets are unknown: an earlier
+    release wrote the marker, or they were too many to list.
     """
     if not marker.targets:
         return False

@@ -219,8 +219,8 @@ async def note_dropped_segment(tree: RecordTree, paths: LogPaths, *, notify_coor
     """Record that a stream gives up a segment that may have held records, whose number it will use again.
 
     This creates the record `reused`, which makes positions in later segments differ from those in the dropped one.
-    With `notify_coordinator`, its data also tells Kafka's transaction coordinator that this log has lost records.
-    Raises `StreamNotFoundError`.
+    With `notify_coordinator`, the record gets the data `DROPPED`. If the stream is the log of a coordinator of Kafka's
+    transactions, that data tells the coordinator that its log has lost records. Raises `StreamNotFoundError`.
     """
 
     async def note(tx: TreeTransaction) -> None:

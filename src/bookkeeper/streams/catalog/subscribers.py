@@ -80,7 +80,7 @@ class StoredSubscribers:
     async def min_txid(self, subscriber: str, position: DLSN) -> int:
         """Return the lowest transaction id to deliver to a subscriber that resumes at `position`, or `NO_MINIMUM`.
 
-        The data of the subscriber's lock directory holds that id, after the one position for which it is valid.
+        The data of the subscriber's lock directory is "POSITION TXID". TXID applies only to a resumption at POSITION.
         """
         node = await self._tree.get(self._paths.subscriber_lock(subscriber), fresh=True)
         if node is None:
@@ -98,7 +98,8 @@ class StoredSubscribers:
     async def announce(self, subscriber: str) -> None:
         """Store a receipt for a subscriber that exists without a position, so that a restore does not lose it.
 
-        Taking a subscriber's lock creates it like that, with no receipt. Storing its first position leaves one.
+        Taking a subscriber's lock creates such a subscriber, and stores no receipt. A subscriber with a position needs
+        no call, because `store` has left a receipt for its first position.
         """
         node = await self._tree.get(self._paths.subscriber(subscriber), fresh=True)
         if node is None or node.data:  # it is gone, or has a position
@@ -142,8 +143,8 @@ class StoredSubscribers:
                     f"subscriber {subscriber} of stream {self._paths.name} is not at the expected position"
                 )
 
-            # A first or lower position makes retention keep more, which a restore must not undo. So it gets a receipt,
-            # whose context stays open until the commit.
+            # A first or lower position makes retention keep more, which a restore must not undo. So the change gets a
+            # receipt. `tx.hold` enters the receipt's context now, and leaves it after the commit.
             retains_more_records = stored is None or position < stored
             if retains_more_records:
                 write_id = 0 if node is None else node.write_id

@@ -61,7 +61,7 @@ class Mark:
 
         `freed` is the highest number of a segment that is to be deleted.
         """
-        if self.receipt is not None:  # the new receipt replaces this one, and so must cover its segments too
+        if self.receipt is not None:  # the new receipt replaces the previous one, so it must free those segments too
             _, previous = self.receipt
             freed = max(freed, previous.freed)
         return Cut(stored_text(self.before), stored_text(self.discarded), self.offset, freed)
