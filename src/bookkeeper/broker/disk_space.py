@@ -139,7 +139,8 @@ class DiskSpace:
 
     async def _measure(self) -> None:
         """Ask all bookies for their headroom, and base the estimate on their responses."""
-        # The responses include the bytes that are confirmed by now. Any others must stay in `_unmeasured`.
+        # The responses will reflect the accepted bytes that the bookies have confirmed by now. Bytes that are still in
+        # flight, or are accepted during the waits below, must stay in `_unmeasured`.
         confirmed = max(self._unmeasured - self._in_flight(), 0)
         bookies = sorted({*await self._client.writable_bookies(), *await self._client.readonly_bookies()})
         rooms = await gather_bounded(self._ask, bookies, AT_ONCE)
@@ -162,7 +163,11 @@ class DiskSpace:
         return self._rooms.get(bookie)
 
     def _critical_room(self) -> _Room:
-        """Rank the machines by their emptiest bookies, and return the room of the last one that writers need."""
+        """Return the room of the machine whose becoming read-only would stop all writes.
+
+        A machine has the room of its emptiest bookie. Writers need `WRITING_MACHINES` machines, so the critical one is
+        the fullest among that many emptiest machines.
+        """
         emptiest_first = sorted(self._rooms, key=lambda bookie: self._rooms[bookie].share, reverse=True)
         best_by_machine: dict[str, _Room] = {}
         for bookie in emptiest_first:

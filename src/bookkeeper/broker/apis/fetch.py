@@ -78,9 +78,10 @@ class FetchApi:
         return response
 
     def _result(self, request: Request[wire.FetchRequest], response: Message, fetch: PartitionFetch) -> Message:
-        """Return a partition's part of the response, without its records, and count those in the client's traffic.
+        """Return a partition's part of the response, without its records. Count the records' bytes as traffic.
 
-        If the partition failed after it had collected records, the client gets those and no error.
+        If the partition failed after it had collected records, the client gets the records and no error. `response` is
+        changed only by a failure, which may add the address of the partition's leader.
         """
         partition = fetch.partition
         if partition is None:  # it is unknown, led elsewhere or forbidden, or the client's leader epoch is refused

@@ -226,7 +226,8 @@ class FetchCollector:
     async def _open_changed(self) -> None:
         """Add the session's partitions that may have news to `fetches`, and watch them for further changes."""
         cluster = self._cluster
-        # All earlier results depend on these. If one differs, the review counts every partition as changed.
+        # The session's earlier results hold only for the same permissions, isolation level and record epoch. If one of
+        # the three has changed, `review` marks every partition as changed. It also does so periodically.
         conditions = self._access.version, self._read_committed, cluster.epoch
         self._session.review(conditions, self._now())
         await paced(self._watch, self._session.take_changed())
@@ -258,7 +259,8 @@ class FetchCollector:
     async def _collect(self) -> None:
         """Add the records that are available now: first from the tail cache, then from the bookies.
 
-        Each pass of the loop reads concurrently, and then adds the results in the request's order.
+        Each pass of the loop reads concurrently, and then adds the results in the request's order. A read reserves
+        room in the response before it knows how much it will find, so one pass may not reach every partition.
         """
         fetches = list(self.fetches.values())
         self._first_needs_read = False
@@ -268,13 +270,13 @@ class FetchCollector:
         while to_read:
             bytes_per_read = max(self._room // len(to_read), MIN_READ)
             got_room = await gather_paced(partial(self._read, bytes_per_read), to_read, CONCURRENT_READS)
-            self._first_needs_read = False
+            self._first_needs_read = False  # the reads are over, so partitions that were held back may add batches now
             needs_read = await paced(self._add_read_or_cached, fetches)
 
-            # Partitions still need a read if their batches have left the cache meanwhile, or if the others' reads had
-            # reserved all the room. The latter get another chance only if those reads have left most of it unused.
+            # The next pass reads the partitions whose batches have left the cache during this one. It also reads those
+            # that got no room in this pass, but only if the reads that got room have left the response mostly empty.
             finished = set(to_read)
-            is_mostly_empty = self._size < self._room
+            is_mostly_empty = self._size < self._room  # `_room` is what remains, so less than half is used
             if any(got_room) and is_mostly_empty:
                 finished = set(compress(to_read, got_room))
                 self._overbooking *= OVERBOOKING_GROWTH
@@ -282,7 +284,11 @@ class FetchCollector:
             fetches = to_read
 
     def _add_cached(self, fetch: PartitionFetch) -> bool:
-        """Add a partition's cached batches to the response. Return whether it needs a read from the bookies."""
+        """Add a partition's cached batches to the response. Return whether the partition needs a read from the bookies.
+
+        A cache miss while the response is empty sets `_first_needs_read`, which makes the calls for later partitions
+        add nothing.
+        """
         partition = fetch.partition
         if partition is None or fetch.error is not None:
             return False
@@ -291,7 +297,7 @@ class FetchCollector:
             return False
         partition_log = partition.log
         if not partition_log.loaded:
-            return False  # the partition wakes this request when it is
+            return False  # the partition wakes this request once its log is loaded
         readable_end = self._readable_end(partition)
         self._check_if_at_tail(fetch, readable_end)
         if fetch.offset == partition_log.end:
@@ -327,7 +333,10 @@ class FetchCollector:
         return False
 
     def _check_if_at_tail(self, fetch: PartitionFetch, end: int) -> None:
-        """Note whether a consumer has reached the end of the log as it was last seen, and remember the current end."""
+        """Set `fetch.is_at_tail` if the consumer has reached the previously seen end of the log. Remember the new end.
+
+        The current `end` would be too strict a test, because a busy log grows between two fetches.
+        """
         previous_end = fetch.slot.known_end
         if previous_end is None:  # the session examines this partition for the first time
             previous_end = end
@@ -397,13 +406,15 @@ class FetchCollector:
             self._unreserve(limit)
 
     def _add_read_or_cached(self, fetch: PartitionFetch) -> bool:
-        """Add a partition's batches after this round's reads. Return whether it still needs a read."""
+        """Add the batches that were read for a partition, or else its cached ones. Return whether it needs a read."""
         if fetch.read is not None:
             self._add_read(fetch)
             return False
         needs_read = self._add_cached(fetch)
-        self._first_needs_read = False  # later partitions need not wait for it again
-        return needs_read and not fetch.batches  # one that has records already does not delay the response further
+        # On a cache miss, `_add_cached` may have set this flag to hold back the later partitions. Undo that, because
+        # they have already waited for one pass of reads.
+        self._first_needs_read = False
+        return needs_read and not fetch.batches  # a partition that has some records is not worth another pass
 
     def _add_read(self, fetch: PartitionFetch) -> None:
         """Move the batches in `fetch.read` to the response, or drop them if they no longer fit."""
@@ -460,7 +471,9 @@ class FetchCollector:
         if not free:
             self._pool.notify(self._session.wake.set, may_use_reserve=fetch.is_at_tail)
             return 0
-        memory_share = (free - self._size) // 2  # so the response gets half of what was free, in case its client stalls
+        # A client may stall and so keep its response in memory. A response therefore gets at most half of what would
+        # be free without it: `(free + _size) / 2`, of which it has `_size` already.
+        memory_share = (free - self._size) // 2
         if not self._size:  # an empty response must make progress, however little is free
             memory_share = max(memory_share, MIN_RESPONSE)
         unreserved_room = self._room * self._overbooking - self._reserved

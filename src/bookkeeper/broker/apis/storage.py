@@ -50,7 +50,8 @@ class StorageApis:
         for topic in cluster.topics.values():
             indexes = range(topic.partitions) if wants_all else sorted(set(indexes_by_topic.get(topic.name, ())))
             led = [index for index in indexes if cluster.leads(topic, index)]
-            if not led or not is_topic_name(topic.name):
+            is_internal = not is_topic_name(topic.name)  # the offsets topic, which clients may not use
+            if not led or is_internal:
                 continue
             results = await gather_paced(partial(self._describe_size, topic), led, CONCURRENT_PARTITIONS)
             described = [result for result in results if result is not None]

@@ -129,7 +129,7 @@ class Account:
         return request_delay
 
     def max_fetch_bytes(self, otherwise: int) -> int:
-        """Return a size limit for a Fetch response, so that one on each connection takes a second of the quota.
+        """Return a size limit for a Fetch response: one second of the client's quota, divided among its connections.
 
         `otherwise` is the limit without a quota, which the result never exceeds.
         """

@@ -30,9 +30,9 @@ class BrokerCatalog(TopicRequests):
     ) -> dict[str, Topic]:
         """Choose leaders for those `topics` that are in `names`, and return the topics that change.
 
-        The caller stores them in `tx`. Their leader epochs come from the assignment epoch, a counter of the changes of
-        leader. If they need a higher one, this raises it in the same transaction. Without a broker that can lead,
-        nothing changes.
+        The caller must store the returned topics in `tx`. A partition with a new leader takes its leader epoch from the
+        assignment epoch, a counter of the changes of leader. If that counter must rise, this method raises it in `tx`.
+        Without a broker that can lead, nothing changes.
         """
         epoch = await self._leader_epoch.read_in(tx)
         brokers = self._candidates()

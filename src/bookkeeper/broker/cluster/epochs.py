@@ -39,7 +39,7 @@ UNKNOWN_EPOCH = -1
 
 def first_assignment_epoch(record_epoch: int) -> int:
     """Return the lowest assignment epoch that belongs to a record epoch."""
-    was_restored = record_epoch > LAST_INITIAL_BLOCK
+    was_restored = record_epoch > LAST_INITIAL_BLOCK  # a new cluster starts in epoch 0, or on etcd in epoch 1
     if not was_restored:
         return record_epoch
     return min(record_epoch * ASSIGNMENTS_PER_EPOCH, MAX_EPOCH)
@@ -100,7 +100,9 @@ class LeaderEpoch:
         """Set when this broker has found a higher record epoch in a ledger id, which `publish` must store."""
         self._reading = asyncio.Lock()
         self._reads_started = 0
+        """The reads of `catch_up` are numbered from 1, in the order in which they start."""
         self._reads_done = 0
+        """The number of the latest read that has succeeded."""
 
     def issued(self, ledger_id: int) -> int:
         """Return the record epoch of a ledger id, and advance the broker's record epoch to at least that value."""
@@ -113,10 +115,13 @@ class LeaderEpoch:
     async def catch_up(self) -> None:
         """Advance this broker's record epoch to at least that of the newest record that any broker has served.
 
-        Concurrent callers share one read. Gives up if the metadata store does not respond, so that consumers can commit
-        offsets during a short outage.
+        A record's epoch is the high bits of its ledger's id, and those bits only grow. So no record has a higher epoch
+        than the id of the cluster's next ledger, which this method reads from the metadata store.
+
+        Gives up if the store does not respond, so that consumers can commit offsets during a short outage.
         """
-        first_read_after_call = self._reads_started + 1  # one that is in flight already may return an older value
+        # Concurrent callers share a read, but only one that starts after their call. An earlier read may be outdated.
+        first_read_after_call = self._reads_started + 1
         with suppress(MetadataError, TimeoutError):
             async with asyncio.timeout(CATCH_UP_SECONDS), self._reading:
                 if self._reads_done >= first_read_after_call:
@@ -152,6 +157,8 @@ class LeaderEpoch:
             """Return the epochs to store in place of `rows`."""
             stored = self._observe(rows)
             was_restored = stored.latest < highest_seen  # nothing else lowers the stored counter
+            # After a restore, the counter must pass the values that clients may know: those that this broker has seen,
+            # and all that belong to earlier record epochs.
             latest = next_epoch(highest_seen) if was_restored else stored.latest
             latest = max(latest, first_assignment_epoch(self.value))
             has_jumped = latest != stored.latest

@@ -28,7 +28,9 @@ def plan_leader_changes(
     """
     balanced = assign(topics, brokers)
     old_and_new = [(topics[name], balanced[name]) for name in names if name in balanced]
-    if len(brokers) == 1:  # no other broker can have announced a new partition, so its epoch need not rise
+    if len(brokers) == 1:
+        # Only a move from another broker counts. A partition's first leader needs no higher epoch here, because no
+        # other broker can have announced that partition to clients.
         raises_epoch = any(describe_moves(old, new) for old, new in old_and_new)
     else:
         raises_epoch = any(old.leaders != new.leaders for old, new in old_and_new)

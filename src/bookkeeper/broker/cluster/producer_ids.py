@@ -48,7 +48,8 @@ class ProducerIds:
     async def next(self) -> int:
         """Return a new producer id, from a new block if needed. Raises `KafkaError` if no block is usable."""
         async with self._reserving:
-            for _ in range(MAX_ATTEMPTS):  # `highest` can use up a block while it is being reserved
+            # Even a new block may have no ids left: `highest` takes no lock, and can move `_next` past its end.
+            for _ in range(MAX_ATTEMPTS):
                 has_ids_left = self._next < self._block_end
                 is_expired = self._runtime.now() >= self._block_expiry
                 if has_ids_left and not is_expired:

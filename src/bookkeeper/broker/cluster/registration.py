@@ -86,7 +86,7 @@ class Registration:
         cluster.node_id = ids_by_address[cluster.address]
         cluster.registration = await self._create_record()
         await cluster.refresh()  # to see the new registration, and any rival one with the same id
-        cluster.notify()  # the refresh does so only if it finds a change, but a watch may have found that earlier
+        cluster.notify()  # `active` may have changed, and `refresh` is silent if a watch saw the registration first
         return cluster.active
 
     async def leave(self) -> None:
@@ -101,7 +101,7 @@ class Registration:
     async def renew(self) -> None:
         """Wait until the registration ends, and register again as soon as the broker may serve.
 
-        It may not while it has *withdrawn*, because it is cut off from the bookies or its machine is slow.
+        A broker may not serve while it has *withdrawn*, because it is cut off from the bookies or its machine is slow.
         """
         cluster = self._cluster
         if cluster.registration is not None:
@@ -113,7 +113,8 @@ class Registration:
     async def _leave_when_ended(self, registration: EphemeralNode) -> None:
         """Leave once the session is lost, the broker withdraws, or another broker takes its node id.
 
-        If that one also has the same address, wait until it has gone. Otherwise the two would take turns forever.
+        If the other broker also has this broker's addresses, wait until its registration has ended. Otherwise the two
+        would take the id from each other forever.
         """
         cluster = self._cluster
         stops_serving = cluster.until(lambda: cluster.withdrawn or not cluster.active)

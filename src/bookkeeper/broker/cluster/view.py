@@ -137,7 +137,7 @@ class Cluster:
     def stores_batches(self, topic: Topic) -> bool:
         """Return whether to store a topic's record batches as the producers sent them.
 
-        Java's DistributedLog cannot read those. It needs ZooKeeper, so they are off by default there.
+        Java's DistributedLog cannot read such batches. It runs only on ZooKeeper, so there the default is False.
         """
         configured = topic.configs.get(STORE_BATCHES)
         if configured:
@@ -182,7 +182,7 @@ class Cluster:
             if self._refreshes_done >= first_refresh_after_call:
                 return  # another caller has made that refresh while this one waited for the lock
             self._refreshes_started += 1
-            self._just_created.clear()  # this refresh reads them from the store, where they are ready by now
+            self._just_created.clear()  # those topics are ready in the store by now, so this refresh reads them as such
             snapshot = await self._read_snapshot()
             self._refreshes_done = self._refreshes_started
             self._apply(snapshot)
@@ -233,6 +233,8 @@ class Cluster:
                 return _Snapshot(topics, epoch, latest.brokers)
             topics = latest.topics
             epoch = latest.assignment_epoch
+            # A changed epoch was read concurrently with these topics, so their order is unknown. An unchanged one was
+            # already read before this round.
             topics_are_recent = epoch_is_unchanged
         raise KafkaError(Code.LEADER_NOT_AVAILABLE, "the leaders keep changing")
 
@@ -254,7 +256,10 @@ class Cluster:
         return any(topic.id not in self.names for topic in topics.values())
 
     def _with_created_ready(self, topics: Mapping[str, Topic]) -> Mapping[str, Topic]:
-        """Mark the topics that this broker has just created as ready. `topics` may have been read before they were."""
+        """Return `topics`, with those in `_just_created` marked as ready.
+
+        Their creation is complete, but `topics` may have been read while it was still in progress.
+        """
         ready = {}
         for topic_id in self._just_created:
             name = self.names.get(topic_id, "")
@@ -309,14 +314,15 @@ class Cluster:
     async def await_created(self, created: Sequence[Topic]) -> None:
         """Like `await_leaders`, for topics that this broker has just created.
 
-        If the view has their leaders already, this marks them as ready without reading the store.
+        If the view has their leaders already, this marks the topics as ready without reading the store.
         """
         if not created:
             return
         if not all(map(self._knows_leaders_of, created)):
             await self.await_leaders([topic.name for topic in created])
             return
-        # A refresh that is in flight may have read them before they were ready, and must not undo this.
+        # A refresh that is in flight may have read the topics before they were ready. `_just_created` makes it mark
+        # them as ready too.
         self._just_created.update(topic.id for topic in created)
         self.topics = self._with_created_ready(self.topics)
         self.notify()

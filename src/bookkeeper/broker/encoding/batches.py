@@ -142,9 +142,9 @@ def _framing_error(data: bytes) -> KafkaError:
 def _raise_if_confirmed(violation: Violation, admission: Admission, batch: BatchSummary, agreed: Clock | None) -> None:
     """Raise the error for a violation of a topic's rules, unless only this broker's clock has caused it.
 
-    A timestamp is checked again, against the time on which the cluster's machines have `agreed`. This broker's own
-    clock may be wrong, and producers drop a refused batch. While that time is unknown, they get an error on which they
-    retry.
+    This broker's clock may be wrong, and producers drop a refused batch. So a timestamp is checked again, against the
+    time on which the cluster's machines have `agreed`. While the agreed time is unknown, producers get an error on
+    which they retry.
     """
     if violation.fault is not Fault.TIMESTAMP:
         raise _refusal(violation)
@@ -211,7 +211,8 @@ def build_batch(
         if len(compressed) < records.size:
             fields = fields._replace(attributes=attributes | codec)
             return kafka_header.assemble(fields, compressed, offset=offset, epoch=epoch)
-    buffer = BytesIO(records.out.getvalue())  # as their only owner, it changes the bytes in place
+    # Nothing else refers to the result of `getvalue`, so `BytesIO` writes the header into it without another copy.
+    buffer = BytesIO(records.out.getvalue())
     return kafka_header.fill_in_header(buffer, fields, offset=offset, epoch=epoch)
 
 

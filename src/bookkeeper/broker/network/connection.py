@@ -196,7 +196,7 @@ class Connection(asyncio.Protocol):
                 self._login.without_sasl(transport)
             except ValueError as error:
                 self._reject("authentication", str(error))
-            self._apply_login()
+            self._apply_login()  # does nothing after a rejection, which leaves no user
 
     def _accept(self) -> bool:
         """Add the connection to the broker's, or abort it and return False."""
@@ -370,7 +370,7 @@ class Connection(asyncio.Protocol):
         buffered = self._received.size
         if buffered < _SIZE_BYTES + SMALL_REQUEST:
             return True  # this much needs no memory from the pool
-        arrived = min(buffered, self._needed)  # of the next request
+        arrived = min(buffered, self._needed)  # of the next request; `_needed` is 0 until that request may start
         if arrived < _SIZE_BYTES + SMALL_REQUEST:
             return False  # enough small requests are buffered, or the next one may not start yet
 
@@ -384,7 +384,8 @@ class Connection(asyncio.Protocol):
         if service.receiving.free:
             return True
 
-        # The pool is exhausted. If all connections paused, no request would complete and free it. So one reads on.
+        # The pool is exhausted. If all connections paused, no request would complete and free memory. So one
+        # connection, the `overdrawing` one, reads on.
         if service.overdrawing is None:
             service.overdrawing = self
         if service.overdrawing is self:
@@ -417,7 +418,10 @@ class Connection(asyncio.Protocol):
             self._scheduler.switch(previous_account)
 
     def _has_complete_request(self) -> bool:
-        """Return whether the connection is ready for another request, and that has arrived whole. Sets `_needed`."""
+        """Return whether the connection is ready for another request, and the next request has arrived whole.
+
+        If the connection is ready, this sets `_needed` to that request's size, as far as the received bytes show it.
+        """
         if self._closing or self._blocking is not None or len(self._pending) >= MAX_IN_FLIGHT:
             return False
         is_throttled = self._unmute_timer is not None
@@ -465,11 +469,12 @@ class Connection(asyncio.Protocol):
             self._wait_for_turn()
             return False
 
+        # `_decoded` is set if this request was decoded earlier: by a task, or before it had to wait for offset queries.
         decoded = self._decoded or self._decode(key, version, data, start + _HEADER.size, start + size)
         if decoded is None:
             return False  # it is large, and a task is decoding it
         api, client_id, body = decoded
-        if self._queries and not _is_offset_query(api, body):  # only further offset queries may overlap with those
+        if self._queries and not _is_offset_query(api, body):  # only offset queries may overlap with each other
             self._decoded = decoded
             return False
         self._decoded = None
@@ -479,7 +484,8 @@ class Connection(asyncio.Protocol):
         account = self._account_for(client_id)
         pending = _Pending(api, correlation_id, self._now(), account, size)
         self._start(pending, version, client_id, body)
-        # A large Produce request continues in a task, and keeps its memory until `_finish_produce` releases it.
+        # For a large Produce request, `_start` has set `_blocking` to a task that does the remaining work. Such a
+        # request keeps its memory until `_finish_produce` releases it.
         keeps_memory = key == _PRODUCE and self._blocking is not None
         if self._reserved and not keeps_memory:
             self._unreserve()
@@ -488,7 +494,7 @@ class Connection(asyncio.Protocol):
     def _must_delay_produce(self) -> bool:
         """Return whether too many batches are in flight to start a Produce request. If so, it is tried again later."""
         if self._bytes_in_flight >= SHARED_BYTES_IN_FLIGHT and self._scheduler.is_shared():
-            return True  # until the next response
+            return True  # the end of one of the requests in flight calls `_process` again
         pool = self._service.producing
         if pool.free:
             return False
@@ -517,7 +523,7 @@ class Connection(asyncio.Protocol):
         return account
 
     def _change_account(self, client_id: str) -> None:
-        """Move the connection to the account for this client id, and charge the work from now on to that."""
+        """Move the connection to the account for this client id, and charge further work to the new account."""
         accounts = self._service.accounts
         user = self._login.user
         client = Client(UNAUTHENTICATED, self._host) if user is None else Client(user, client_id)
@@ -680,7 +686,10 @@ class Connection(asyncio.Protocol):
         return response
 
     def _bare_token_size(self) -> int:
-        """Return the size of a SASL token without a request header, with its prefix, as far as it is known yet."""
+        """Return how many bytes are needed for the next SASL token, which comes without a request header.
+
+        A prefix gives the token's size, and counts too. Until the prefix has arrived, the result is only its size.
+        """
         received = self._received
         size = _SIZE_BYTES
         if received.size >= _SIZE_BYTES:

@@ -45,7 +45,7 @@ class ReadOptions(NamedTuple):
 class BatchCollector:
     """Collects the records of one read as Kafka batches, compressed with their producer's codec.
 
-    `is_first` says that the response has no batch yet, so that this read must yield at least a part of an entry.
+    `is_first` says that the caller has no batch of this partition yet, and so needs at least a part of an entry.
     """
 
     def __init__(self, read: SegmentRead, options: ReadOptions, *, is_first: bool) -> None:
@@ -146,7 +146,8 @@ class BatchCollector:
         self._stored_bytes += len(data)
         self._decompressed_bytes += len(records)
 
-        # The builder takes no views. A view is the last part of the entry, so pass that as a range of its frame.
+        # The builder takes a range of a `bytes` object, and no view. If `records` is a view, it is the last part of the
+        # entry, so the same bytes end at `entry.end` in the entry's frame.
         if isinstance(records, bytes):
             buffer = records
             end = len(records)
@@ -199,9 +200,9 @@ class BatchCollector:
         if first_offset >= self._stop:
             self.full = True
             return True
-        response_is_empty = self._is_first and not collected
-        if not fits and response_is_empty:
-            return False  # the response needs some records, so cut the batch to the limit
+        has_no_records_yet = self._is_first and not collected
+        if not fits and has_no_records_yet:
+            return False  # the consumer needs some records, and rebuilding cuts the batch to the limit
         if not fits:
             self.full = True
             return True
@@ -214,7 +215,7 @@ class BatchCollector:
         self._decompressed_bytes += len(batch)
         self._base_offset = end_offset
         self.records_end = end_offset
-        self._builder_is_stale = True
+        self._builder_is_stale = True  # `_base_offset` has moved, so `_add_encoded` must make a new builder
         return True
 
     def _add_decoded(self, records: StoredRecords) -> None:

@@ -78,9 +78,9 @@ class BatchReader:
             except BookKeeperError:
                 if not found:
                     raise
-                break  # the next read reports it
+                break  # return what was found; the next read starts here, and meets the error if it persists
             if found and step.batches and step.size > room:
-                break  # it compressed less than expected, so drop it
+                break  # the step's batches compressed less than expected, so drop them
             found += step.batches
             room -= step.size
             offset = step.next_offset
@@ -90,6 +90,7 @@ class BatchReader:
             is_at_end = offset >= readable_end
             if is_at_end:
                 break
+            # Size the next step to fill the room once compressed. Less than half of a full step counts as no room.
             step_bytes = min(int(room * _expected_compression(step)), options.max_bytes)
             has_room_and_time = step_bytes >= options.max_bytes // 2 and self._now() < deadline
             if found and not await self._is_worth_another_step(step, has_room_and_time):
@@ -102,7 +103,7 @@ class BatchReader:
         return Batches(_covering(found, offset), offset)
 
     async def _step(self, offset: int, options: ReadOptions, *, is_first: bool) -> _Step:
-        """Read entries from an offset on, and convert those that fit. `is_first` means that the response is empty."""
+        """Read entries from an offset on, and convert those that fit. `is_first`: no earlier step has found a batch."""
         stored_bytes = int(options.max_bytes * self._stored_share)
         read = await self._reader.read(offset, stored_bytes, options.stable)
         used_entries = 0
@@ -119,7 +120,7 @@ class BatchReader:
             self._stored_share = collector.stored_share
 
         # Read ahead for a consumer that reads sequentially, if it will want the segment's next entries.
-        next_is_aborted = not read.visibility.shows(next_offset)  # the next read skips those, however many they are
+        next_is_aborted = not read.visibility.shows(next_offset)  # the next read skips aborted records unread
         is_at_segment_end = read.segment.completed and next_offset >= end_offset(read.segment)
         has_read_ahead = read.is_sequential and not next_is_aborted and not is_at_segment_end
         if has_read_ahead:
@@ -145,7 +146,7 @@ class BatchReader:
         if has_room_and_time and step.has_read_ahead and not step.is_full:
             return True  # the next entries are on their way already
 
-        # Otherwise continue only if the step has ended with its segment, and a completed one follows.
+        # Otherwise continue only if a completed segment starts exactly where the step has ended.
         next_segment = await self._log.completed_segment_at(step.next_offset)
         if next_segment is None:
             return False
@@ -165,9 +166,9 @@ class BatchReader:
     async def cover_gap(self, offset: int, end: int) -> bytes:
         """Return a batch that moves a consumer from `offset` to `end`, over the missing records that end the log.
 
-        A batch without records would make kafka-go continue at offset 1. So this one holds a commit marker at `offset -
-        1`, which clients skip like any record before the offset that they asked for. Only at offset 0 is the batch
-        empty, since no offset precedes that.
+        A batch without records would make kafka-go continue at offset 1. So the batch holds a commit marker at
+        `offset - 1`, which clients skip like any record before the offset that they asked for. Only at offset 0 is the
+        batch empty, since no offset precedes 0.
         """
         epoch = await self._log.epoch_at(end - 1)
         if offset == 0:

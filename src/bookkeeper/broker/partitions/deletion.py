@@ -39,9 +39,11 @@ async def delete_records(partition: Partition, requested: int) -> int:
         new_start = max(offset, partition_log.start)  # retention may have advanced it meanwhile
         position = await partition_log.position_at(new_start)
         await _check_subscribers(partition_log, position)
-        await truncation.truncate(position, offset=new_start, frees=True)  # `frees` announces the next step
+        # `frees` says that the segments are deleted next, so that one receipt covers both steps.
+        await truncation.truncate(position, offset=new_start, frees=True)
 
-    # Then delete the hidden segments. A repeated request does so too, because its first attempt may have ended here.
+    # Then delete the hidden segments. This also runs if the log already started at `offset`: the request may be a
+    # retry, whose first attempt ended between the two steps.
     if offset >= partition_log.start:
         await truncation.free()
         await partition_log.refresh()

@@ -49,7 +49,7 @@ class Partitions:
     async def close(self) -> None:
         """Wait until all writers have stored their batches and closed. Call this after leaving the cluster."""
         await self._tasks.close()
-        assert not self.open
+        assert not self.open  # on leaving the cluster, `cluster_changed` has retired every partition
         if self._closing:
             await asyncio.wait(self._closing)
         for _ in range(2):  # the first call only notes which files are idle

@@ -85,7 +85,8 @@ class WriterManager:
         """Queue a batch, and wake the task that opens a writer and appends it. A blocked partition may refuse it."""
         is_queued = self._waiting.add(batch, done)
         if not is_queued:
-            self._is_opening_early = True  # for the batch's retry, which would be refused again without a writer
+            # The queue may be empty now, but a writer must still open. Otherwise the batch's retry is refused too.
+            self._is_opening_early = True
         self._partition.writer_wanted.set()
         self._batches_arrived.set()
 
@@ -144,8 +145,9 @@ class WriterManager:
     async def _needs_writer(self) -> bool:
         """Clear the request for a writer, and return whether there are batches or a segment to recover."""
         if self._has_tried_writer and not self._expects_batches():
-            # The open segment may be this broker's own, and completed by now. Needless queueing for the lock would
-            # make a deletion of the stream fail.
+            # Only an open segment could call for a writer. But the cached log may still show the segment that this
+            # broker's previous writer has completed, so reload the log. Needless queueing for the lock would make a
+            # deletion of the stream fail.
             with suppress(StreamNotFoundError):
                 await self._log.refresh()
         self._partition.writer_wanted.clear()
@@ -189,8 +191,8 @@ class WriterManager:
         await self._log.refresh(recovered)
         now = await writer.clock.bounds()
         producers = await partition.stored_producers(now.latest)
-        # What was just read must not come from a later writer. If in doubt, check in the metadata store that there
-        # has been none. That raises otherwise.
+        # The log and the producers' state that were just read must not come from a later writer of the stream. If in
+        # doubt, ask the metadata store: `confirm_ownership` raises if another writer has opened the stream.
         log_matches_writer = bool(recovered) and self._log.ledger_segments[-1:] == recovered[-1:]
         if not (log_matches_writer and writer.is_owner):
             await writer.confirm_ownership()
@@ -254,13 +256,20 @@ class WriterManager:
         return current is not None and current.id == topic.id and current.state is TopicState.DELETING
 
     async def _follow_policy(self, writer: PartitionWriter) -> None:
-        """Keep applying the topic's format and its limits on a segment's size and age to the open writer.
+        """Keep an open writer's settings current. Return if its quorums are outdated, which needs a new writer.
 
-        Reopening the writer instead would always need a new segment, and enough bookies for a full ensemble. Return if
-        that is needed all the same, because the quorums have changed.
+        Runs for as long as the writer is open. After each change of the topic, and every `POLICY_SECONDS`, it applies:
+
+        - The partition's *policy*, which combines the settings of its topic, stream and namespace. The writer takes
+          from it the size and age at which a segment is rolled.
+        - The segment *format*: whether producers' batches are stored as they came. `set_topic` has given the writer
+          that choice, and `apply_format` rolls the open segment if it has the other format.
+
+        Both are changed in place, because a new writer always needs a new segment, and so a full ensemble of bookies.
         """
         partition = self._partition
-        # Without topic configs, the policy with which the writer was opened is right. That spares a takeover one read.
+        # Without topic configs, the writer was opened with the right policy. Skipping the first pass then spares a
+        # takeover one metadata read.
         if not partition.topic.configs:
             await self._until_policy_is_due()
         while True:
@@ -308,7 +317,7 @@ class WriterManager:
         """Return whether the writer would refuse a batch, and the stream's codec or schema has changed meanwhile."""
         now = self._shared.runtime.now
         if now() < self._settings_valid_until:
-            return False  # they were checked only just now
+            return False  # the codec and schema were checked less than `SETTINGS_SECONDS` ago
         accepts_all = all(appender.refusal(batch) is None for batch in batches)
         if accepts_all:
             return False
