@@ -8,6 +8,7 @@ from bookkeeper import Codec, Namespace, StreamPolicy, WritePolicy, open_namespa
 from bookkeeper.client.reader import LedgerReader
 from bookkeeper.errors import (
     ConfigurationError,
+    IncorrectParameterError,
     LockError,
     NoSuchEntryError,
     NoSuchLedgerOnMetadataError,
@@ -122,6 +123,19 @@ async def test_a_rename_in_steps_is_resumed_after_a_crash_at_any_step(ns):
     assert ((await ns.info(new)).segments, await ns.codec(new), await ns.lag(new, "s")) == (before, Codec.KV1, 24)
     async with ns.open_writer(new) as writer:
         assert (await writer.append(b"next")).segment == 31
+
+
+async def test_a_publish_refuses_two_names_of_one_stream(ns):
+    await ns.create("a")
+    staging = await ns.stage("sink", 0)
+    drafts = []
+    for payload in b"x", b"y":
+        async with await staging.open_segment("a") as segment:
+            await segment.append_batch([payload])
+            drafts.append(await segment.finish())
+    with pytest.raises(IncorrectParameterError, match="a and /a are the same stream"):
+        await ns.publish_segments({"a": drafts[:1], "/a": drafts[1:]}, staging=staging)
+    assert (await ns.publish_segments({"/a": drafts}, staging=staging)).streams == {"a": (1, 2)}
 
 
 async def test_the_segment_limit_warns_early_and_refuses_clearly(ns, monkeypatch, caplog):

@@ -11,6 +11,7 @@ from collections.abc import AsyncGenerator, Mapping, Sequence
 
 from ...errors import (
     BookKeeperError,
+    IncorrectParameterError,
 )
 from ..catalog.naming import stream_name
 from ..catalog.sinks import sink_names, sink_path
@@ -107,13 +108,18 @@ class Publishing(Policies):
 
         After `ServiceUnavailable` the outcome is unknown: repeat the call with the same key. Raises without publishing:
         `EpochConflictError`, `TxidOrderError`, `EndOfStreamError`, `NotOwnerError`, `StagingLostError`,
-        `StreamNotFoundError`, `SegmentLimitError`, `IncorrectParameterError` (a ledger differs from its draft),
-        `RecordTooLarge` (too many segments without a key or with `supersede`), `Unsupported` (old segments that cannot
-        be truncated), `UnsafeOperationError` (unacknowledged records without `force`).
+        `StreamNotFoundError`, `SegmentLimitError`, `IncorrectParameterError` (a ledger differs from its draft, or
+        `drafts` names one stream twice, as `a` and `/a`), `RecordTooLarge` (too many segments without a key or with
+        `supersede`), `Unsupported` (old segments that cannot be truncated), `UnsafeOperationError` (unacknowledged
+        records without `force`).
         """
-        drafts_by_stream = {}
+        drafts_by_stream: dict[str, tuple[SegmentDraft, ...]] = {}
         for given_name, stream_drafts in drafts.items():
-            canonical_name = stream_name(given_name)  # raises for an invalid name
+            canonical_name = stream_name(given_name)  # removes a leading slash, and raises for an invalid name
+            if canonical_name in drafts_by_stream:
+                raise IncorrectParameterError(
+                    f"{canonical_name} and /{canonical_name} are the same stream: pass its drafts under one name"
+                )
             drafts_by_stream[canonical_name] = tuple(stream_drafts)
         if staging is None or isinstance(staging, str):
             staging_path = staging
