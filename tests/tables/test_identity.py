@@ -3,11 +3,14 @@
 import shutil
 from functools import partial
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from bookkeeper.spark.errors import JobError, OptionError
 from bookkeeper.tables import table
+from bookkeeper.tables.formats import opening
+from bookkeeper.tables.formats.binding import Binding
 from bookkeeper.tables.formats.iceberg import catalog as iceberg_catalog
 from bookkeeper.tables.tasks import Writing
 from tests.support.tables import UPDATES, rows
@@ -179,6 +182,15 @@ def test_delta_is_refused_in_the_folder_of_a_catalogs_table(iceberg, lake, tmp_p
     iceberg.format, iceberg.table = "delta", tmp_path / "lake/shop/orders"
     with pytest.raises(OptionError, match="another format"):
         iceberg.run()
+
+
+def test_a_table_that_is_refused_for_its_format_is_closed(tmp_path, monkeypatch):
+    (tmp_path / "_delta_log").mkdir()
+    opened = Mock()
+    monkeypatch.setattr(opening, "open_unchecked", lambda *_: opened)
+    with pytest.raises(OptionError, match="another format"):
+        opening.open_format(Mock(format="iceberg", catalog=None), str(tmp_path), Binding(str(tmp_path)))
+    opened.close.assert_called_once_with()
 
 
 def test_a_rebuilt_table_repeats_no_dead_letter(delta):

@@ -20,11 +20,19 @@ _ICEBERG_HINT = f"{METADATA}/version-hint.text"
 def open_format(plan: TablePlan, table: str, binding: Binding) -> TableFormat:
     """Open a table for writing. Raises `OptionError` if its folder already holds a table of the other format."""
     opened = open_unchecked(plan, table, binding)
-    storage = opened.storage if plan.format == "delta" else Storage(table)
     is_plain_folder = plan.catalog is None  # with a catalog, `table` is a name and not a folder
     is_first_use = binding.identity is None  # this run has not yet loaded or created the table
-    if is_plain_folder and is_first_use and _has_other_format(storage, plan.format):
-        raise OptionError(f"{table} holds a table of another format than {plan.format}; name that format")
+    if not (is_plain_folder and is_first_use):
+        return opened
+
+    # A Delta table's `storage` is its folder from the start. An Iceberg table's is a placeholder until it is loaded.
+    folder = opened.storage if plan.format == "delta" else Storage(table)
+    try:
+        if _has_other_format(folder, plan.format):
+            raise OptionError(f"{table} holds a table of another format than {plan.format}; name that format")
+    except BaseException:
+        opened.close()
+        raise
     return opened
 
 
