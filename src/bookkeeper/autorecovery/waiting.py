@@ -91,8 +91,8 @@ class WaitingLedgers:
     ) -> bool:
         """Let an examined ledger wait if it lacks only copies on absent bookies, and no bookie can take any of them.
 
-        Returns whether it waits. `damages` are those that the examination has found, and `mark_version` is the version
-        that the mark had when the worker locked the ledger.
+        Returns whether the ledger waits. The examination has found the id of its `last_confirmed` entry, and `damages`:
+        the fragments that lack copies. `mark_version` is the mark's version when the worker locked the ledger.
         """
         missing = frozenset(bookies_of(record) - await self._repair.bookie_cache.available())
         damaged = {bookie for damage in damages for bookie in damage.bookies}
@@ -149,8 +149,9 @@ class WaitingLedgers:
             return _Finding.REPAIRABLE
         mark = await self._marks.info(ledger_id)
         if mark is None:
-            return _Finding.CHANGED
-        # A writer keeps renewing the mark for an absent bookie. Only a report about a running one can be acted on.
+            return _Finding.CHANGED  # somebody has cleared the mark
+        # Each new report changes the mark's version. But a writer keeps reporting an absent bookie, about which the
+        # worker can do nothing. So a new version counts only if the mark also names a running bookie.
         names_running_bookie = not available.isdisjoint(mark.replicas)
         if names_running_bookie:
             was_reported_again = await self._marks.mark_version(ledger_id) != cause.mark_version
@@ -159,9 +160,9 @@ class WaitingLedgers:
         return _Finding.NOTHING
 
     async def _can_progress(self, record: LedgerMetadata, last_confirmed: int, missing: frozenset[BookieId]) -> bool:
-        """Return whether the ledger has an abandoned recovery to finish, or a replacement for a `missing` bookie."""
+        """Return whether the ledger has an unfinished recovery, or a replacement for a `missing` bookie."""
         if record.state is LedgerState.IN_RECOVERY:
-            return True
+            return True  # the recovering client may have died, and the worker then recovers the ledger itself
         present = bookies_of(record) - missing
         for fragment in fragments_of(record, last_confirmed):
             missing_indexes = fragment.gone(present)  # in the fragment's ensemble
@@ -177,7 +178,7 @@ class WaitingLedgers:
         if count == self._reported_count or is_too_soon:
             return
         self._reported_count = count
-        if count:
+        if count:  # a fall to 0 is not logged, and so does not delay the next line
             self._reported_at = now
             log.warning(
                 "%d under-replicated ledgers wait for a bookie that can take their copies: start the missing "

@@ -33,7 +33,7 @@ class FormatCheck:
         """Raise `UpgradeNeededError` if the cluster needs the upgrade. Also raises `MetadataError`.
 
         A cluster without a level and with nothing to convert, such as one that Java has formatted, gets the current
-        level. A level never falls, so only the first successful call reads the store.
+        level. A level never falls, so once a call has passed, later ones do not read the store.
         """
         if self._has_passed:
             return

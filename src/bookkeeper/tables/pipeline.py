@@ -103,7 +103,11 @@ class Pipeline:
 
     @contextmanager
     def attempt(self) -> Iterator[None]:
-        """Discard everything after an error in the block, and raise one that says whether a retry may succeed."""
+        """After an error in the block, close the pipeline, and raise an error whose class says whether to retry.
+
+        A refusal by the table's store or catalog counts as transient once this run has opened the table, and one by
+        the schema registry once it has stored a record. Until then, the job's settings are the likely cause.
+        """
         try:
             yield
         except Exception as raised:
@@ -126,12 +130,13 @@ class Pipeline:
             cleaners[dead_letters] = Cleaner(dead_letters)
         writer = BatchWriter(plan, self._declared, table, dead_letters, self._siblings)
         if self._end is None:
-            # Only a job that runs once stops at this end. But the call also lists the source's streams, and raises for
-            # a missing source before a table is created.
+            # Only a job that runs once stops at this end, so only it waits until all acknowledged records are visible.
+            # But every job needs the call: it lists the source's streams, and raises for a missing source before a
+            # table is created.
             self._end = Source(connected, self._reads).end(acknowledged=not plan.follow)
         streams = list(self._end.positions)
 
-        for written_table in cleaners:
+        for written_table in cleaners:  # the main table, and that of the dead letters
             written_table.load()
             written_table.check_commits()  # raises if another writer has overwritten an earlier commit
             written_table.check_folder()  # raises if a new table would share its folder with another
@@ -177,8 +182,9 @@ class Pipeline:
     def _compare_with_others(self, connected: Connected[Namespace], table: Table, stream: str) -> None:
         """Keep a new table from storing fields that related tables omit.
 
-        It inherits the omissions of the pattern's other tables. If another table of the same source omits further
-        fields, which the name of its subscriber of `stream` shows, this raises `OptionError`.
+        The table inherits the omissions of the pattern's other tables. Raises `OptionError` if another table of the
+        same source omits further fields. Such tables are found among the subscribers of `stream`, one of the source's
+        streams, because the name of a table's subscriber includes the fields that the table omits.
         """
         if self._siblings is not None:
             self._share(table)
@@ -213,9 +219,10 @@ class Pipeline:
         )
         if not streams:
             return
+        # The subscriber is also ahead if another run has advanced the table since it was loaded. That is no loss.
         table.load()
-        if table.state.offset == stored:  # otherwise another run has advanced the table, and its subscriber with it
-            source.report_compaction(streams[0])
+        if table.state.offset == stored:
+            source.report_compaction(streams[0])  # raises, unless the user has allowed losses
 
     def _loaded(self, connected: Connected[Namespace]) -> _Opened:
         """Return the open tables and source, with the main table at its latest version.
@@ -242,7 +249,7 @@ class Pipeline:
         """
         table, writer, source, _ = self._loaded(connected)
         self._check_compaction(table, source)
-        table.configure()
+        table.configure()  # normally does nothing, because `_open` has applied the options
         writer.forget_dead_letters()  # drops the previous batch's staged dead letters, once they are in their table
         has_more_work = writer.finish()  # the upkeep that follows a commit, which a crash may have interrupted
 
@@ -254,8 +261,10 @@ class Pipeline:
         self._subscriber_is_behind = batch is not None
         if batch is None:
             assert self._end is not None
+            # The time up to which the table has all of the source's records.
             complete_as_of = polled_at if self.plan.follow else self._end.time
-            forget_notes(table, complete_as_of)  # expires the records of recent key changes, as a batch would
+            # Notes are files that name recently changed keys. Batches expire them, so an idle table must do so here.
+            forget_notes(table, complete_as_of)
         else:
             batch_start = reached.start_for(batch.end)  # `reached`, with the starts of any new partitions
             source.release(batch_start)  # subscribes to those partitions before they are read
@@ -298,7 +307,7 @@ class Pipeline:
         if self._opened is None or not self._subscriber_is_behind:
             return
         table, writer, source, _ = self._opened
-        table.load()  # after a rollback, the batch must be read again, so the subscriber stays
+        table.load()  # reveals a rollback, after which the batch must be read again and the subscriber must stay
         if not table.rolled_back and table.state.offset is not None:
             writer.forget_dead_letters()
             table.drop_staged()

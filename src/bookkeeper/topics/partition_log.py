@@ -5,7 +5,7 @@ the open segment of a native (non-Kafka) writer. The open segment of another bro
 acknowledged records that are not visible, so the end is unknown until that segment is completed or recovered.
 
 A long segment list is loaded only at both ends, so that a takeover does not cost more for an old partition. A request
-for an offset in the omitted middle loads more. While the list only grows, its old end is not loaded again.
+for an offset in the omitted middle loads more. While the list only grows, its start is not loaded again.
 
 Offsets that are missing after offloaded records are *lost*. A read passes them, like those that compaction has removed.
 
@@ -161,6 +161,7 @@ class PartitionLog:
 
     @property
     def has_open_broker_segment(self) -> bool:
+        """Whether any broker, including this one, has a segment open. Only the last two segments can be open."""
         return any(not each.completed and each.status & PRODUCER_STATE for each in self.ledger_segments[-2:])
 
     @property
@@ -241,9 +242,10 @@ class PartitionLog:
         old_newest = self.segments[-2:]  # a roll changes two segments
 
         listed = await stream.history.store.listed(NEWEST) if given is None else given
-        may_reuse_old_end = given is not None and only_appended(self.ledger_segments, listed)
-        joined, ends = await self._with_oldest_segments(listed, may_reuse_old_end)
-        segments = with_offsets(joined)
+        # `listed` has only the newest segments of a long stream. The oldest ones are needed too, for the log's start.
+        may_reuse_oldest = given is not None and only_appended(self.ledger_segments, listed)
+        joined, ends = await self._with_oldest_segments(listed, may_reuse_oldest)
+        segments = with_offsets(joined)  # without the segments whose first offset is unknown
 
         # Before declaring records lost, rule out that the list is incomplete or out of date.
         omits_middle = has_gap(segments)
@@ -261,12 +263,14 @@ class PartitionLog:
         native_segment = _open_native_segment(segments)
         has_loaded_codec = self._codec_read_at != _NEVER_READ
         if native_segment is not None or has_loaded_codec:
-            await self._load_codec(segments)  # now, so that consumers continue while the metadata store is down
+            # Each read needs `keyed`. Load it now, so that consumers continue if the metadata store fails later.
+            await self._load_codec(segments)
 
         self._set_segments(segments, listed)
         self._ends = ends
         if self.loaded and self.transactional:
-            # Notify before the next await, so that no record of an open transaction passes for a stable one.
+            # `_set_segments` may have advanced `end` past records of an open transaction. Notify before the next await,
+            # so that no fetch takes those records for stable ones.
             self._on_change()
         self._watch_truncation()
         await self._tail(native_segment)
@@ -276,16 +280,16 @@ class PartitionLog:
             self._on_change()
 
     async def _with_oldest_segments(
-        self, listed: Sequence[SegmentMetadata], may_reuse_old_end: bool
+        self, listed: Sequence[SegmentMetadata], may_reuse_oldest: bool
     ) -> tuple[Sequence[SegmentMetadata], Sequence[SegmentMetadata]]:
         """Add the stream's oldest segments to a listing of its newest ones.
 
-        They come from `_ends` if `may_reuse_old_end` is set and that list is recent enough, and else from the store.
+        The oldest come from `_ends` if `may_reuse_oldest` is set and `_ends` is recent enough, else from the store.
         Returns two lists: the joined one, and the one that the caller stores in `_ends` if its update succeeds.
         """
         known_ends = self._ends
         self._ends = ()  # if this update fails, the next one must not reuse a list that may be out of date
-        if may_reuse_old_end:
+        if may_reuse_oldest:
             joined = _continued(known_ends, listed)
             if joined:
                 return joined, known_ends
@@ -354,12 +358,14 @@ class PartitionLog:
     async def check_not_deleted(self, segment: SegmentMetadata, offset: int) -> None:
         """Raise `StreamStateError` if an offset of this segment is below the log start offset.
 
-        If that offset is only an estimate, because this partly truncated segment was unreadable, compute it first.
+        `start` may be too low, because `_update_start` could not read the partly truncated oldest segment. A read of
+        such a segment first computes `start` again, and fails if the segment is still unreadable.
         """
         if not self._start_is_exact and segment.truncation is Truncation.PARTLY:
             start = await start_offset(self.stream.history, [segment])
             self.start = max(self.start, start)
-            self._start_is_exact = segment == self._first  # another version of it may be truncated differently
+            # If the caller has another version of the segment's metadata, that may be truncated at another offset.
+            self._start_is_exact = segment == self._first
         if offset < self.start:
             raise StreamStateError(f"offset {offset} was deleted while it was being read")
 
@@ -459,9 +465,10 @@ class PartitionLog:
         # A restore can leave a second open segment. `segments` omits it, because its offsets are not known yet.
         roll_is_unfinished = newest.number > open_segment.number
         if roll_is_unfinished:
+            # `_reaches` counts from the same `sequence_id`, so this asks for one record, although that id is no offset.
             newest_has_records = await self._reaches(newest, newest.sequence_id + 1)
             if newest_has_records:
-                return False  # they get their offsets only by recovery, and may include this one
+                return False  # recovery will give those records their offsets, which may include `offset`
         return not await self._reaches(open_segment, offset)
 
     async def _reaches(self, segment: SegmentMetadata, offset: int) -> bool:
@@ -522,9 +529,11 @@ class PartitionLog:
             return None
         if segment.completed and offset < end_offset(segment):
             return segment
-        # An open segment has no stored end. It is known to reach the high watermark only if it has the newest record.
+        # An open segment has no stored end. It is known to reach the high watermark, and so the offset, only if it has
+        # the newest record, which is at `last_entry`.
         if not segment.completed and segment.number == self.last_entry.segment:
             return segment
+        # `_load_omitted` has found no segment for an offset that is still in a gap. So the offset may be lost.
         is_between_segments = self._omitted_at(offset) is not None
         if is_between_segments and await self.lost_offsets_at(offset) is not None:
             return segment
@@ -615,12 +624,20 @@ class PartitionLog:
     # --- queries ---
 
     async def position_at(self, offset: int) -> DLSN:
-        """Convert an offset in the log's range to a position in the stream: a segment, an entry and a slot."""
+        """Convert an offset in the log's range to a position in the stream: a segment, an entry and a slot.
+
+        If no segment holds the offset, because it is lost or is the log's end after a completed segment, the result is
+        the position that follows the last segment before the offset.
+        """
         await self._load_omitted(offset)
         segments: Sequence[SegmentMetadata] = self.segments
-        if self._omitted_at(offset) is not None:  # it is still in a gap, so search the whole list
+        if self._omitted_at(offset) is not None:
+            # `_load_omitted` has found no segment with the offset. The last segment before the offset may be in the
+            # same gap of `self.segments`, so take the whole list.
             segments = await self.stream.history.segments()
-        return await position_of(self.stream.history, with_offsets(segments), offset)
+        searchable = with_offsets(segments)  # the whole list can include segments whose first offset is unknown
+        # Through `history`, the search reads the segment's ledger or offloaded file to find the entry and the slot.
+        return await position_of(self.stream.history, searchable, offset)
 
     async def find_time(self, ms: int) -> tuple[int, int] | None:
         """Return the offset and time of the first visible record whose time is at least `ms`, if any."""
@@ -636,7 +653,10 @@ class PartitionLog:
         return await find_offset_at_latest_time(self.stream.history, self.segments, last_txid)
 
     async def end_of_epoch(self, epoch: int, current: int) -> int | None:
-        """Return the offset of the first record of a later leader epoch, or None if there is none."""
+        """Return the offset of the first record whose leader epoch is later than `epoch`, or None if there is none.
+
+        `current` is the broker's epoch, at which the epochs of records are capped, as in `epoch_of`.
+        """
         return await end_of_epoch(self.stream.history, self.segments, epoch, current)
 
     async def epoch_at(self, offset: int) -> int:
@@ -646,7 +666,7 @@ class PartitionLog:
         return stamp(await self.segment_with(offset), offset)
 
     def epoch_of(self, segment: SegmentMetadata) -> int:
-        """Return the leader epoch with which a segment's records are served."""
+        """Return the leader epoch with which a segment's records are served, which never exceeds the broker's own."""
         return min(epoch_of(segment.ledger_id), self._epoch.value)
 
     async def producer_state(self, now_ms: int) -> tuple[bytes | None, bool]:

@@ -90,7 +90,9 @@ class PartitionReader:
         """
         log = self._log
         listed = await log.segment_with(offset)
-        if _lacks(listed, offset):  # it may have been deleted before it was offloaded, and consumers skip such offsets
+        if _lacks(listed, offset):
+            # The record may be *lost*: deleted before it was offloaded. Consumers skip lost offsets. For a record that
+            # was truncated instead, `_read_segment` raises.
             lost = await log.lost_offsets_at(offset)
             if lost is not None:
                 return SegmentRead(listed, offset, log.epoch_of(listed), log.keyed, skip_to=lost.stop)
@@ -112,8 +114,10 @@ class PartitionReader:
         If the record at that offset is aborted, nothing is read, and `skip_to` is the next visible offset.
         """
         log = self._log
+        # `cursor.segment` is the segment as the log listed it. `cursor.stored` is the same object, unless `relocate`
+        # has found that compaction or merging has replaced the segment. The log's list is then out of date.
         segment = cursor.stored
-        was_replaced = segment is not cursor.segment  # by compaction or merging, since the log listed it
+        was_replaced = segment is not cursor.segment
         if was_replaced:
             await log.refresh()
         # Raise for a truncated offset, which the steps below would skip as if compaction had removed it.
@@ -227,7 +231,7 @@ class PartitionReader:
         # If the newest record is in another segment by now, the writer has left this one since it was looked up.
         has_rolled = not segment.completed and segment.number != log.last_entry.segment
         if has_rolled:
-            segment = replace(segment, completed=True)
+            segment = replace(segment, completed=True)  # `last_entry` no longer gives its end, so ask its ledger
         if segment.completed:
             end = known_end(await log.open_ledger(segment), segment)
         else:
@@ -278,7 +282,8 @@ class PartitionReader:
     async def _read_archive(self, read: SegmentRead, archive: ArchiveCursor, max_bytes: int) -> None:
         """Fill in the entries of a read from an offloaded file.
 
-        If there are any, the file stays open for `finish`. After an error or at its end, it is closed here.
+        If there are any, the file stays open for `finish`. After an error, or if the file has no more entries, it is
+        closed here. In the latter case the caller raises, so `finish` never gets the closed file.
         """
         position = read.offset - read.segment.sequence_id + 1
         try:

@@ -143,11 +143,12 @@ class QuotaList(SharedList[Limits]):
         await self._namespace.context.gate.enter()
         await transact(self._tree, apply)
 
-        # A restore orders receipts by the record's write id. Read it together with the limits, so that the two match
-        # even if another client has changed the quotas since.
+        # A restore orders receipts by their `stamp`: the write id of the quotas' record, which grows with each change.
+        # The receipt takes both that id and the limits from one new read, and not from `changes`. So the two match even
+        # if another client has changed the quotas since.
         node, stored = await self.load()
         if node is not None:
-            rows = [(*key, stored.value.get(key)) for key in changes]
+            rows = [(*key, stored.value.get(key)) for key in changes]  # the limit is None for a removed quota
             receipt = Decision(Action.SETTINGS, quotas=rows, stamp=node.write_id)
             await self._namespace.context.decisions.store(receipt)
 

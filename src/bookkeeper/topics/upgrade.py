@@ -19,7 +19,7 @@ from .topic_list import TopicList
 
 
 def lists_of(namespace: Streams) -> list[SharedList[Any]]:
-    """Return all lists of a namespace that are stored in parts, in the order of their conversion."""
+    """Return the lists of a namespace that the upgrade splits into parts, in the order of their conversion."""
     return [
         TopicList(namespace),
         AclList(namespace),

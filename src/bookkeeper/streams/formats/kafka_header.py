@@ -108,7 +108,7 @@ def has_valid_checksum(batch: bytes) -> bool:
 
 
 def codec_of(batch: bytes) -> int:
-    low_attribute_byte = batch[_FIELDS_AT + 1]
+    low_attribute_byte = batch[_FIELDS_AT + 1]  # the attributes are the first field: two bytes, big-endian
     return low_attribute_byte & CODEC_BITS
 
 

@@ -36,10 +36,12 @@ def _flagged(segment: SegmentMetadata, before: DLSN) -> SegmentMetadata:
         return segment  # all its records stay
 
     last_record = segment.position(segment.last_entry, segment.last_slot)
-    loses_all_records = before.segment > segment.last_number or last_record < before
+    cut_is_in_later_segment = before.segment > segment.last_number  # a merged segment has several numbers
+    loses_all_records = cut_is_in_later_segment or last_record < before
     if loses_all_records:
         return segment.truncate(before=None)  # None flags the whole segment
     can_be_partly_truncated = segment.version >= FIRST_WITH_TRUNCATION
-    if can_be_partly_truncated and segment.first < before:
+    hides_more_records = segment.first < before  # `first` is the first position that is not truncated yet
+    if can_be_partly_truncated and hides_more_records:
         return segment.truncate(before)
     return segment

@@ -76,7 +76,7 @@ class Management(StreamsBase):
         if row_type is not None:
             await self.context.settings(name).change_schema(row_type, require_columns)
         may_reuse_name = records.retired  # an earlier stream with segments may have had this name
-        is_surely_new = not exist_ok
+        is_surely_new = not exist_ok  # with `exist_ok`, `records` may be those of a stream that existed before
         if may_reuse_name and is_surely_new:
             await self._store_creation_receipt(records)
 
@@ -118,8 +118,9 @@ class Management(StreamsBase):
                 name, incarnation=None, lock_timeout=lock_timeout, ignore_topic=ignore_topic, files=files
             )
         except StreamNotFoundError:
-            # An interrupted call may have deleted the stream, but not yet its ledgers.
-            receipts = self.context.receipts(StreamPolicy())  # they also track the ledgers of deleted streams
+            # An interrupted call may have deleted the stream, but not yet its ledgers. `Receipts` also tracks such
+            # ledgers. Its policy only sets the replication of new receipts, so an empty one will do here.
+            receipts = self.context.receipts(StreamPolicy())
             await receipts.delete_released()
             if not missing_ok:
                 raise
@@ -196,11 +197,11 @@ class Management(StreamsBase):
         return self.context.federation.names(f"{prefix}/" if prefix else "")
 
     async def watch(self) -> AsyncGenerator[frozenset[str], None]:
-        """Yield the set of top-level stream names, now and after each change."""
-        self.context.check_writable()
+        """Yield the set of top-level stream names, now and after each change. Raises `Unsupported` if federated."""
+        self.context.check_writable()  # a federation's streams are in several directories, and this watches only one
         previous: frozenset[str] | None = None
         async with aclosing(watch_names(self.context.tree, self.path)) as changes:
-            async for _ in changes:  # their names include directories, so list the streams instead
+            async for _ in changes:  # the watch's own names include directories that are no streams, so list again
                 names = frozenset([name async for name in self.list()])
                 if names != previous:
                     previous = names

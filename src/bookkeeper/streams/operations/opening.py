@@ -81,6 +81,7 @@ class WritersAndReaders(Management):
             if keyed:
                 await stream.settings.require_keyed()
             lock = await stream.writer_lock(lock_timeout)
+            # The callback turns the stream's stored `StreamPolicy` into a `WritePolicy`, in which `policy` comes first.
             writer = await stream.open_writer(
                 lock, lambda stored: stored.for_writer(policy), reopen_timeout=retry_seconds
             )
@@ -149,9 +150,9 @@ class WritersAndReaders(Management):
                 tail=tail,
                 idle_timeout=idle_timeout,
                 ignore_truncation=ignore_truncation,
-                right=locks,
+                right=locks,  # its right to read and acknowledge, which ends if another reader takes a lock over
                 skip_truncated=skip_truncated,
-                catalog=stream.history,
+                catalog=stream.history,  # all the stream's segments, including offloaded ones
                 skip_lost=skip_lost,
                 abandoned=stream.abandoned() if may_recover else None,
             )
@@ -177,17 +178,21 @@ class WritersAndReaders(Management):
         """Find the position at which a subscriber's reader starts, and store it if the subscriber is new.
 
         With `resume`, the caller has given no start, so the subscriber's stored position applies if it has one.
+        On entry, `reader.position` is the caller's `start`, or with `resume` its `default_start`.
+
+        A `start` other than `EARLIEST` is not stored: only the caller's first `ack` moves the subscriber.
         """
         subscribers = subscribers_of(self.context, name)
-        has_explicit_start = not resume and reader.position != EARLIEST
-        if has_explicit_start:
+        start_is_left_unstored = not resume and reader.position != EARLIEST
+        if start_is_left_unstored:
             await reader._resolve()  # converts the start to a position
             # Taking the lock may have created the subscriber. Record that, so that a restore creates it too.
             await subscribers.announce(subscriber)
             return
 
         stored = await subscribers.position(subscriber)
-        min_txid = NO_MINIMUM  # has a value if the subscriber started at a time or txid that the stream had not reached
+        # A subscriber that started at a time or txid which the stream had not reached must still skip earlier records.
+        min_txid = NO_MINIMUM
         if resume and stored is not None:
             reader.position = stored
             min_txid = await subscribers.min_txid(subscriber, stored)

@@ -162,7 +162,10 @@ class _StreamLocks:
 
     @asynccontextmanager
     async def restarting(self) -> AsyncIterator[None]:
-        """If the block meets a concurrent change or a lost session, release the locks and restart the transaction."""
+        """If the block meets a concurrent change or a lost session, release the locks and raise `Conflict`.
+
+        That makes `transact` run the whole transaction again, which then loads and locks the streams afresh.
+        """
         try:
             yield
         except (RecordRefused, NotOwnerError, LockError, StreamStateError) as error:
@@ -209,10 +212,10 @@ class Publisher:
             published = await self._transact(partial(self._attempt, request, locks))
             if published is not None:
                 return published
-            # It was too large for one transaction, and is committed as parts that are not visible yet.
+            # The publish was too large for one transaction, and is committed as parts that are not visible yet.
             assert key is not None  # only a publish with a key is split
             await self._publish_parts(key.sink, locks)
-            marker, _ = await self.load(key.sink)  # it has collected the segment numbers of all parts
+            marker, _ = await self.load(key.sink)  # the marker now has the segment numbers of all parts
         if marker is None:
             raise StreamConflictError(f"sink {key.sink} was deleted during its publish")
         return Published(already=False, streams=marker.streams)
@@ -332,9 +335,10 @@ class Publisher:
         now_ms = self._runtime.wall_ms()
         attached = await self._attach(tx, request.drafts, locked, now_ms, has_marker=sink is not None)
         if attached.were_there:
-            if sink is not None:  # its marker has shown that this batch is not a repetition
+            if sink is not None:  # `_attempt` has seen in the sink's marker that this batch is not a repetition
                 raise IncorrectParameterError("these ledgers are segments already, from another epoch")
-            await tx.hold(self._receipt(self._label(attached.labels)))  # the first publisher's may be unconfirmed
+            # The first publisher may have died before confirming its receipt, so store and confirm another.
+            await tx.hold(self._receipt(self._label(attached.labels)))
             return Published(already=True, streams=attached.spans)
         if request.supersede:
             await self._supersede(tx, attached, locked, force=request.force)
@@ -357,7 +361,8 @@ class Publisher:
             await tx.hold(self._receipt(label, request.drafts))  # stored now, and confirmed after the commit
             return Published(already=False, streams=attached.spans)
 
-        # It is too large. Parts become visible one by one, so they cannot supersede atomically, and they need a marker.
+        # The publish needs parts. Those become visible one by one, so they cannot supersede atomically. They also need
+        # a marker, from which another client can finish them.
         if request.supersede:
             raise RecordTooLarge(
                 f"{', '.join(attached.spans)}: the old segments cannot be truncated in the publishing transaction: "
@@ -427,10 +432,11 @@ class Publisher:
         existing_span = already_there(state, drafts)
         if existing_span is not None:
             _, last_number = existing_span
-            # A merge may have absorbed that segment since. The label has it as it was published.
+            # A merge may have absorbed the last of these segments since. `as_written` recovers that segment's original
+            # metadata from the segment that holds it now.
             holder = next(segment for segment in state.segments if segment.last_number >= last_number)
             last_published = as_written(holder, last_number)
-            return _AttachedToStream(existing_span, label.with_segments(last_published), were_there=True)
+            return _AttachedToStream(existing_span, label.with_segments(previous=last_published), were_there=True)
 
         # A committed publish must finish. So it ignores the limit on segments, and `place` increases txids that are too
         # low instead of refusing them.
@@ -489,7 +495,8 @@ class Publisher:
 
         The receipt is replicated like the stream with the highest ack quorum, so that it is as durable as the records.
 
-        - `drafts`: their ledgers are added to the label. If the label has no streams, theirs decide the replication.
+        - `drafts`: their ledgers are added to the label. If the label has no streams, the streams that `drafts` names
+          decide the replication.
         - `pinned`: keep the receipt for as long as it describes the sink's latest publish.
         """
         context = self._context
@@ -581,6 +588,7 @@ class Publisher:
         take_run(tx, await open_run(self._tree, parts_run))
         if staging_run is not None:
             take_run(tx, staging_run)
+        # This receipt describes no new segments, because each part gets a receipt of its own. It has the parts instead.
         streams_without_segments = [replace(stream, segments=[]) for stream in streams]
         label = self._label(streams_without_segments, sink, unfinished)
         label = replace(label, parts=[part.decode() for part in parts])
@@ -638,7 +646,7 @@ class Publisher:
 
         advanced = _after_part(marker, attached.spans)
         store_marker(tx, sink.path, advanced)
-        if marker.staged is not None:  # the garbage collector deletes the ledgers whose tokens remain
+        if marker.staged is not None:  # delete this part's tokens, or the garbage collector would delete its ledgers
             staging_run = run_path(sink.path, marker.epoch, marker.staged)
             take_tokens(tx, staging_run, _staged_ids(drafts))
         label = self._label(attached.labels, sink, advanced)
