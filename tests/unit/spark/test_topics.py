@@ -15,7 +15,7 @@ from bookkeeper.spark.writing import writers
 from bookkeeper.spark.writing.partitioning import murmur2
 from bookkeeper.streams.errors import SchemaError
 from bookkeeper.topics.catalog import Topics
-from bookkeeper.topics.errors import TopicNotFoundError
+from bookkeeper.topics.errors import InvalidTopicError, TopicNotFoundError
 from tests.support.sink import records, write
 
 from .test_writing import namespace as namespace
@@ -38,6 +38,14 @@ def firsts(partitions):
 async def contents(namespace, name="t"):
     topic = await Topics(namespace).get(name)
     return [[(each.key, each.value) for each in await records(namespace, stream)] for stream in topic.streams]
+
+
+async def test_a_leading_slash_belongs_to_stream_names_only(namespace):
+    await Topics(namespace).create("t")
+    await write(namespace, {"value": ["x", "y", "z"], "stream": ["t", "/t", "t"]})
+    assert await contents(namespace) == [[(None, b"x"), (None, b"y"), (None, b"z")]]
+    with pytest.raises(InvalidTopicError):
+        await write(namespace, {"id": [1], "to": ["/u"]}, topic="u", streamColumn="to")
 
 
 def test_the_hash_is_kafkas():

@@ -76,6 +76,18 @@ async def test_typed_and_untyped_records_do_not_mix(namespace):
     assert [record.row for record in await records(namespace)] == [{"id": 1}, {"id": 2}]
 
 
+@pytest.mark.parametrize("delivery", ["exactly-once", "at-least-once"])
+@pytest.mark.parametrize("default", ["a", "/a"])
+async def test_two_names_of_a_stream_keep_their_rows_in_order(namespace, delivery, default):
+    partitions = (
+        {"id": [1, 2, 3, 4], "to": ["a", "/a", None, "a"]},
+        {"id": [5], "to": pa.array([None], pa.string())},
+        {"id": [6], "to": ["/a"]},
+    )
+    await write(namespace, *partitions, stream=default, streamColumn="to", delivery=delivery)
+    assert [record.row["id"] for record in await records(namespace)] == [1, 2, 3, 4, 5, 6]
+
+
 async def test_columns_supply_the_fields_of_records(namespace):
     columns = {
         "id": [5, 6, None],

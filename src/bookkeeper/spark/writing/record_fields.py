@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
+from ...streams.catalog.naming import stream_name
 from ...streams.formats import buffers
 from ...streams.formats.keyed import Headers
 from ...streams.rows.arrow import encode_rows
@@ -98,23 +99,35 @@ class Fields:
 
 def rows_of(batch: pa.RecordBatch, columns: Layout, stream: str | None, zone: tzinfo = UTC) -> list[tuple[str, Fields]]:
     """Convert an Arrow batch of rows to record fields, grouped by target stream. Local times are interpreted in the
-    time zone `zone`. Raises `OptionError` if a row has no target stream."""
+    time zone `zone`. Raises `OptionError` if a row has no target stream, and `InvalidStreamNameError`."""
     if columns.row is not None and columns.payload is not None:
         raw = batch.column(columns.payload)
+        raw_columns = Layout(columns.payload, columns.stream, to_topics=columns.to_topics)
         return [
             *rows_of(batch.filter(raw.is_null()), replace(columns, payload=None), stream, zone),
-            *rows_of(batch.filter(raw.is_valid()), Layout(columns.payload, columns.stream), stream),
+            *rows_of(batch.filter(raw.is_valid()), raw_columns, stream),
         ]
     fields = _fields(batch, columns, zone)
     if columns.stream is None or (stream and 0 < batch.num_rows == batch.column(columns.stream).null_count):
         return [(stream or "", fields)]
+    names = batch.column(columns.stream).to_pylist()
+    targets = {name: _target(name, columns, stream) for name in dict.fromkeys(names)}
     found: dict[str, list[int]] = {}
-    for row, name in enumerate(batch.column(columns.stream).to_pylist()):
-        target = name or stream
-        if not target:
-            raise OptionError(f"a row has no {columns.stream}, and the option stream is not given")
-        found.setdefault(target, []).append(row)
+    for row, name in enumerate(names):
+        found.setdefault(targets[name], []).append(row)
     return [(name, fields if len(rows) == batch.num_rows else fields.take(rows)) for name, rows in found.items()]
+
+
+def _target(name: str | None, columns: Layout, default: str | None) -> str:
+    """Return the stream or topic for the rows whose stream column has this name."""
+    if not name:
+        if not default:
+            raise OptionError(f"a row has no {columns.stream}, and the option stream is not given")
+        return default
+    if columns.to_topics:
+        return name
+    # `a` and `/a` are one stream. Their rows must form one group, because the order between groups is lost.
+    return stream_name(name)
 
 
 def _fields(batch: pa.RecordBatch, columns: Layout, zone: tzinfo) -> Fields:

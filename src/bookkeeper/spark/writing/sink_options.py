@@ -8,6 +8,8 @@ from enum import StrEnum
 from typing import TYPE_CHECKING
 
 from ... import Compression
+from ...errors import InvalidStreamNameError
+from ...streams.catalog.naming import stream_name
 from ...streams.rows.evolution import check_storable
 from ...streams.rows.types import DataType, struct_of
 from ...topics.errors import InvalidTopicError
@@ -78,7 +80,7 @@ class SinkOptions:
 
     uri: str
     stream: str | None
-    """The default target, from the option `stream` or `topic`."""
+    """The default target, from the option `stream` or `topic`. It has no leading slash."""
     to_topics: bool
     """Whether the option `topic` is set, which makes every target a topic, even a new one."""
     sink_id: str | None
@@ -149,7 +151,7 @@ class SinkOptions:
 
 def _target(given: OptionValues) -> str | None:
     if "topic" not in given:
-        return given["stream"] or None
+        return _default_stream(given["stream"])
     if "stream" in given:
         raise OptionError("set either stream or topic")
     try:
@@ -157,6 +159,15 @@ def _target(given: OptionValues) -> str | None:
     except InvalidTopicError as error:
         raise OptionError(str(error)) from None
     return str(given["topic"])
+
+
+def _default_stream(text: str | None) -> str | None:
+    if not text:
+        return None
+    try:
+        return stream_name(text)
+    except InvalidStreamNameError as error:
+        raise OptionError(str(error)) from None
 
 
 def _row_mode(given: OptionValues) -> str:
@@ -202,6 +213,8 @@ class Layout:
     """Whether typed rows have a key but no option `deletedColumn`, so that doubtful rows must be refused."""
     guesses_typed: bool = False
     """Whether rows are typed only by default, although Kafka's sink would write just their column `value`."""
+    to_topics: bool = False
+    """Whether the column `stream` has names of topics, for which the rules of stream names do not hold."""
 
 
 def is_typed(columns: Sequence[tuple[str, str]], options: SinkOptions) -> bool:
@@ -247,6 +260,7 @@ def typed_layout(columns: DataType, options: SinkOptions) -> Layout:
         deleted=deleted,
         guesses_deletions=guesses_deletions,
         guesses_typed=guesses_typed,
+        to_topics=options.to_topics,
     )
 
 
