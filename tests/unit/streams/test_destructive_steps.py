@@ -4,7 +4,7 @@ from contextlib import AsyncExitStack, suppress
 
 import pytest
 
-from bookkeeper import Codec, Namespace, StreamPolicy, WritePolicy, open_namespace
+from bookkeeper import Codec, Namespace, PublishKey, StreamPolicy, WritePolicy, open_namespace
 from bookkeeper.client.reader import LedgerReader
 from bookkeeper.errors import (
     ConfigurationError,
@@ -136,6 +136,29 @@ async def test_a_publish_refuses_two_names_of_one_stream(ns):
     with pytest.raises(IncorrectParameterError, match="a and /a are the same stream"):
         await ns.publish_segments({"a": drafts[:1], "/a": drafts[1:]}, staging=staging)
     assert (await ns.publish_segments({"/a": drafts}, staging=staging)).streams == {"a": (1, 2)}
+
+
+@pytest.mark.parametrize(
+    ("limits", "names"),
+    [
+        (TransactionLimits(operations=24), ["a"] * 10 + list("bcdefghijk")),
+        (TransactionLimits(bytes=18_000), ["a"] * 10 + ["b" * 1500] * 10),
+        (TransactionLimits(bytes=45_000, path_copies=2), ["a" * 700] + ["語" * 699] * 9),
+        (TransactionLimits(bytes=30_500), [f"{n:0>1000}" for n in range(21)]),
+    ],
+    ids=["more streams", "longer names", "names with more bytes", "a large marker"],
+)
+async def test_every_part_of_a_publish_fits_a_transaction(ns, limits, names):
+    staging = await ns.stage("sink", 0)
+    drafts = {}
+    for name in names:
+        await ns.create(name, exist_ok=True)
+        async with await staging.open_segment(name) as segment:
+            await segment.append_batch([b"x"])
+            drafts.setdefault(name, []).append(await segment.finish())
+    ns.context.tree.limits = limits
+    published = await ns.publish_segments(drafts, PublishKey("sink", 0), staging=staging)
+    assert published.streams == {name: (1, names.count(name)) for name in names}
 
 
 async def test_the_segment_limit_warns_early_and_refuses_clearly(ns, monkeypatch, caplog):

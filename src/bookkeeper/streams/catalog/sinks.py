@@ -87,12 +87,15 @@ async def note_confirmed(tree: RecordTree, path: str, run: str) -> None:
     await transact(tree, store)
 
 
-def fits_one_publish(limits: TransactionLimits, namespace: str, run_path: str, stream_names: list[str]) -> bool:
+def fits_one_publish(
+    limits: TransactionLimits, namespace: str, run_path: str, stream_names: list[str], *, marker_bytes: int
+) -> bool:
     """Return whether one transaction can certainly publish some segments. `stream_names` has the stream of each.
 
-    This measures dummy operations that are at least as large as the real ones.
+    This measures dummy operations that are at least as large as the real ones. `marker_bytes` is the size of the
+    sink's marker, which also lists the streams of the publish's other parts.
     """
-    longest_name = max(stream_names, key=len)
+    longest_name = max(stream_names, key=lambda name: len(name.encode()))
     longest_path = LogPaths(namespace, longest_name).segment(completed_name(0))
     per_segment: list[Operation] = [
         Create(longest_path, bytes(SEGMENT_BYTES)),  # the segment's record
@@ -101,11 +104,13 @@ def fits_one_publish(limits: TransactionLimits, namespace: str, run_path: str, s
     per_stream: list[Operation] = [
         Write(longest_path, bytes(COUNTER_BYTES)),  # the highest segment number
         Write(longest_path, bytes(COUNTER_BYTES)),  # the highest transaction id
-        Write(longest_path, bytes(MARKER_BYTES)),  # room for the sink's marker
+        Write(longest_path, bytes(MARKER_BYTES)),  # room for the sink's marker to grow
     ]
     segment_count = len(stream_names)
     stream_count = len(set(stream_names))
-    return limits.fits(per_segment * segment_count + per_stream * stream_count)
+    operations = per_segment * segment_count + per_stream * stream_count
+    operations[-1] = Write(longest_path, bytes(marker_bytes + MARKER_BYTES))  # the marker is written only once
+    return limits.fits(operations)
 
 
 async def delete_sink(tree: RecordTree, namespace: str, sink: str, expected: Version) -> None:

@@ -579,7 +579,7 @@ class Publisher:
         parts_run = run_path(sink.path, marker.epoch, marker.run)
         await begin_run(self._tree, parts_run, marker.query, marker.time)
         self._own_drafts = {draft: draft for draft in _flatten(drafts)}
-        parts = self._encode_parts(drafts, parts_run)
+        parts = self._encode_parts(drafts, parts_run, marker)
         for number, part in enumerate(parts):
             await add_part(self._tree, parts_run, number, part)
 
@@ -594,18 +594,22 @@ class Publisher:
         label = replace(label, parts=[part.decode() for part in parts])
         await tx.hold(self._receipt(label, drafts))  # stored now, and confirmed after the commit
 
-    def _encode_parts(self, drafts: Drafts, run: str) -> list[bytes]:
+    def _encode_parts(self, drafts: Drafts, run: str, marker: Marker) -> list[bytes]:
         """Split drafts into parts that each fit one transaction. A part is a JSON list of [stream name, draft] pairs.
 
-        The part size is the largest of a few candidates at which the first part fits.
+        The part size is the largest of a few candidates at which every part fits. One that did not would fail after the
+        commit point, and block its sink. `marker` is the marker of the whole publish, which grows with each part.
         """
         rows = []
         for name, stream_drafts in sorted(drafts.items()):
             rows += [(name, draft.to_json()) for draft in stream_drafts]
         names = [name for name, _ in rows]
+        marker_bytes = len(encode_marker(marker))
+        fits = partial(fits_one_publish, self._tree.limits, self._namespace, run, marker_bytes=marker_bytes)
         for size in (SEGMENTS_PER_TRANSACTION, *SMALLER_PARTS):
-            if fits_one_publish(self._tree.limits, self._namespace, run, names[:size]):
-                return [json.dumps(rows[start : start + size]).encode() for start in range(0, len(rows), size)]
+            parts = [slice(start, start + size) for start in range(0, len(rows), size)]
+            if all(fits(names[part]) for part in parts):
+                return [json.dumps(rows[part]).encode() for part in parts]
         raise RecordTooLarge("the metadata store's transactions are too small for one segment")
 
     async def finish(self, sink: str, lock_timeout: float | None) -> bool:
