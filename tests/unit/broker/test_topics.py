@@ -265,6 +265,15 @@ async def test_topics_show_the_replicas_that_were_declared(k):
 
 
 @simulated()
+async def test_log_dirs_cover_every_entry_of_a_repeated_topic(k):
+    await k.call("CreateTopics", topics=[{"name": "twice", "num_partitions": 3, "replication_factor": 1}])
+    wanted = [{"topic": "twice", "partitions": [0, 1]}, {"topic": "twice", "partitions": [1, 2]}]
+    described = await k.call("DescribeLogDirs", topics=wanted)
+    [topic] = described["results"][0]["topics"]
+    assert [partition["partition_index"] for partition in topic["partitions"]] == [0, 1, 2]
+
+
+@simulated()
 async def test_the_size_of_a_completed_segment_is_read_once(k, monkeypatch):
     async def size():
         described = await k.call("DescribeLogDirs", topics=None)

@@ -44,11 +44,13 @@ class StorageApis:
             return denial.fields()
         cluster = self._cluster
         wants_all = request.body["topics"] is None
-        indexes_by_topic = {wanted["topic"]: wanted["partitions"] for wanted in request.body["topics"] or ()}
+        indexes_by_topic: dict[str, set[int]] = {}
+        for wanted in request.body["topics"] or ():  # a request may list a topic more than once
+            indexes_by_topic.setdefault(wanted["topic"], set()).update(wanted["partitions"])
 
         topics = []
         for topic in cluster.topics.values():
-            indexes = range(topic.partitions) if wants_all else sorted(set(indexes_by_topic.get(topic.name, ())))
+            indexes = range(topic.partitions) if wants_all else sorted(indexes_by_topic.get(topic.name, ()))
             led = [index for index in indexes if cluster.leads(topic, index)]
             is_internal = not is_topic_name(topic.name)  # the offsets topic, which clients may not use
             if not led or is_internal:
