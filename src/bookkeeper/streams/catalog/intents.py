@@ -92,9 +92,10 @@ class RecordedLedgers:
         return ledger
 
     async def _create_with_id(self, ledger_id: int) -> LedgerWriter | None:
-        """Like `create`, but return None if this id is taken."""
+        """Like `create`, but return None if this id is taken, by another intent or by an existing ledger."""
+        creator_id = self._ledgers.mark  # `create_marked` stores it in the ledger's metadata too
         try:
-            await create_new(self._tree, self._path(ledger_id), self._encode_intent(self._ledgers.mark))
+            await create_new(self._tree, self._path(ledger_id), self._encode_intent(creator_id))
         except RecordExists:
             return None
         try:

@@ -170,7 +170,7 @@ TRANSACTIONS = Directory(
 
 
 def _kafka_list(name: str, access: Access, *, is_secret: bool = False) -> tuple[Directory, Directory]:
-    """Return the two rows of a list that is stored as one record until it grows large, and then in compressed parts."""
+    """Return the two rows of a list, such as the topics: its *parts* hold the data, and its *head* names the parts."""
     head = Directory(f"{KAFKA.name}/{name}", Scope.NAMESPACE, Format.JSON, access, depth=None, is_secret=is_secret)
     parts_name = f"{KAFKA_PARTS.name}/{name}"
     parts = Directory(parts_name, Scope.NAMESPACE, Format.BINARY, access, depth=None, is_secret=is_secret)

@@ -25,7 +25,7 @@ from . import layout
 from .naming import is_reserved
 from .paths import LogPaths
 from .records import child_names, child_paths, create_if_missing, delete_if_empty, delete_if_present, delete_paths
-from .truncation_mark import load_mark, store_mark
+from .truncation_mark import load_mark, raise_mark_version
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,15 +75,14 @@ async def add_copy(tree: RecordTree, paths: LogPaths, incarnation: int, copy: Of
         is_same_stream = mark.path == paths.truncation(incarnation)  # a mark's path has its stream's incarnation
         if not is_same_stream:
             raise StreamConflictError(f"stream {paths.name} was deleted and recreated during the offload")
-        if await _is_listed(tx, path, copy):
+        if await _is_listed(tx, path, copy):  # by an earlier attempt
             return
         is_segment_truncated = copy.segment.number < mark.before.segment
         if is_segment_truncated:
             raise SegmentTruncatedError(f"stream {paths.name} was truncated during the offload; run it again")
-        # Retention may have read the index just before this commit, and so not know of this copy. It could then
-        # truncate later segments that have no copy, and leave a gap between this copy and the rest of the stream.
-        # Writing the unchanged mark raises the mark's version, so retention's commit fails and retention reads again.
-        store_mark(tx, mark)
+        # Truncating a later segment that has no copy would leave a gap between this copy and the rest of the stream.
+        # Retention avoids that only for copies that it has seen, so a run that has already read the index must retry.
+        raise_mark_version(tx, mark)
         tx.put(path, encode_offloaded(copy))
 
     await transact(tree, add)

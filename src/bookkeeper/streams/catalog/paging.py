@@ -40,7 +40,8 @@ def create_page(paths: LogPaths, segments: Sequence[SegmentMetadata]) -> Create:
     if is_merged_segment:
         assert len(segments) == 1
     else:
-        assert [segment.number for segment in segments if segment.completed] == list(range(first, last + 1))
+        completed_numbers = [segment.number for segment in segments if segment.completed]
+        assert completed_numbers == list(range(first, last + 1)), "a page has only completed segments, without gaps"
     name = page_name(first, last, merged=is_merged_segment)
     data = encode_page([encode_segment(segment) for segment in segments], merged=is_merged_segment)
     return Create(paths.segment(name), data)
@@ -91,16 +92,19 @@ async def _move_into_page(tree: RecordTree, paths: LogPaths, first: int, tx: Tre
     """Move `PAGE_SEGMENTS` segments from number `first` on into a page, and return whether that was done.
 
     Nothing is moved if some of them no longer have their own record.
+
+    A truncation first writes the mark, and then flags the segments. So the mark is read first and applied here, and
+    the commit checks only its version: the segments need not be read through `tx`.
     """
-    mark = await load_mark(tree, paths)  # before the segments, so that a later truncation fails the commit
+    mark = await load_mark(tree, paths)
     numbers = range(first, first + PAGE_SEGMENTS)
     nodes = await tree.get_many([paths.segment(completed_name(number)) for number in numbers])
     segments = [decode_segment(node.data) for node in nodes if node is not None]
     found_numbers = [segment.number for segment in segments if segment.completed]
     if found_numbers != list(numbers):
         return False
-    with_truncation = marked(segments, mark.before)  # a truncation may not have reached these records yet
-    await _commit_page(tx, paths, mark, with_truncation)
+    flagged = marked(segments, mark.before)  # copies in which what precedes `before` is flagged as truncated
+    await _commit_page(tx, paths, mark, flagged)
     return True
 
 

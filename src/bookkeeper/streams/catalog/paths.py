@@ -188,7 +188,7 @@ def names_of_interest_to_a_writer(names: Iterable[str]) -> list[str]:
         if numbered is not None:
             number = int(numbered[1] or numbered[2])  # from today's form of the name, or from the old one
             completed_by_number.setdefault(number, name)
-        elif name.startswith(("inprogress", "logrecs")):
+        elif name.startswith(("inprogress", "logrecs")):  # in progress, a page, or an old name without a number
             wanted.add(name)
         else:
             log.error("ignoring %s, which is not a segment name", name)

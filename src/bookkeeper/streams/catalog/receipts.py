@@ -108,14 +108,16 @@ class Receipts:
 
     @asynccontextmanager
     async def around(self, label: Label, pin: Sequence[str] = ()) -> AsyncIterator[None]:
-        """Store a receipt for the transaction that the block commits. Raises `ServiceUnavailable` if bookies fail.
+        """Store a receipt for the transaction that the block commits.
 
-        The label is stored before the block runs, and is confirmed only if the block succeeds.
+        The label is stored before the block runs, and is confirmed only if the block succeeds. The receipt is as
+        durable as the ledgers in the label. A `BKError`, even from the block, is raised as `ServiceUnavailable` if
+        repeating the call may help.
 
         - `pin`: a record's path and a text. The receipt does not expire while the record contains that text.
         """
         try:
-            receipt = await self.open(label.ledgers, pin)
+            receipt = await self.open(published=label.ledgers, pin=pin)
             try:
                 await receipt.add(label)
                 yield
@@ -156,13 +158,17 @@ class Receipts:
     ) -> Receipt | None:
         """Create a receipt's record with this data, and then its ledger. Return None if the ledger's id is taken."""
         try:
-            # The record comes first, so that a crash cannot leak the ledger. The quorums are chosen concurrently.
+            # The record precedes the ledger, so that a crash cannot leak the ledger.
             registering = self._register(period, ledger_id, data)
-            write_quorum, ack_quorum = await overlapped(registering, self._quorums(published))
+            choosing_quorums = self._quorums(published)
+            write_quorum, ack_quorum = await overlapped(registering, choosing_quorums)  # runs both at once
             receipt_ledgers = self._ledgers.for_receipts(RECEIPT_KEY, write_quorum, ack_quorum)
             ledger = await receipt_ledgers.create_marked(ledger_id)
-        except (RecordExists, LedgerExistError):
-            # A record that was created above stays until it expires. Expiry spares a ledger of another creator.
+        except RecordExists:  # another receipt has this id
+            return None
+        except LedgerExistError:
+            # Another client's ledger has this id. The new record can stay until it expires, because expiry deletes
+            # only a ledger that has the creator's id in the record.
             return None
         return Receipt(self._ledgers, ledger, f"{period}/{ledger_id}")
 
@@ -202,9 +208,10 @@ class Receipts:
         return min(wanted.write_quorum, cluster_size), min(wanted.ack_quorum, cluster_size)
 
     async def enlist(self, ledger_id: int, creator_id: bytes, *, expired: bool) -> None:
-        """Create the record that makes an existing ledger expire like a receipt.
+        """Create the record that makes an existing ledger expire with the receipts of the current period.
 
-        The ledger is deleted with the receipts of the current period, or with `expired` by the next call of `expire`.
+        A restore uses this for the receipts that it finds, and for ledgers whose deletion it defers. The latter are
+        `expired`: they go to period 0, so `expire` deletes them as soon as garbage collection resumes.
         """
         period = RELEASED_PERIOD if expired else await self._current_period()
         await create_if_missing(self._tree, self._record_path(period, ledger_id), creator_id)
@@ -241,24 +248,23 @@ class Receipts:
                 await self.expire(max_periods=1)  # the oldest period is that of the released ledgers
 
     async def _expired_among(self, periods: Sequence[int], now_ms: int) -> list[int]:
-        """Select the periods whose receipts no restore needs any more.
-
-        A period is kept for a day. It is kept for up to a week if a restore of the newest rotating backup would have to
-        repeat its changes.
-        """
-        driver = self._client.context.driver
+        """Select the periods that are older than a day, and whose receipts no restore needs any more."""
         current_period = now_ms // PERIOD_MS
         older_than_a_day = [period for period in periods if period < current_period - KEPT_PERIODS]
         if not older_than_a_day:
             return []
-        if await driver.gc_suspended():  # as after a restore, which may still need any of these ledgers
+        if await self._client.context.driver.gc_suspended():  # as after a restore, which may still need any receipt
             return []
-        backups = await read_backup_summary(driver.unwrapped, now_ms)
+        oldest_needed = current_period - await self._periods_kept_for_backup(now_ms)
+        return [period for period in older_than_a_day if period < oldest_needed]
+
+    async def _periods_kept_for_backup(self, now_ms: int) -> int:
+        """Return how many past periods a restore of the newest rotating backup would repeat, but at most a week's."""
+        backups = await read_backup_summary(self._client.context.driver.unwrapped, now_ms)
         if backups.age_seconds is None:  # there is no rotating backup
-            return older_than_a_day
+            return 0
         periods_since_backup = int(backups.age_seconds * 1000) // PERIOD_MS
-        kept_periods = min(periods_since_backup + BACKUP_MARGIN_PERIODS, MAX_KEPT_PERIODS)
-        return [period for period in older_than_a_day if period < current_period - kept_periods]
+        return min(periods_since_backup + BACKUP_MARGIN_PERIODS, MAX_KEPT_PERIODS)
 
     async def _expire_period(self, period: int, current_period: int) -> None:
         """Delete a period's receipts and its directory. Pinned receipts move to `current_period`."""

@@ -23,7 +23,7 @@ from .deletion import oldest_first, require_sole_user
 from .paths import LAYOUT_VERSION, RENAMING, LogPaths
 from .retired_names import is_retired, retire_name
 from .stale_records import drop_name
-from .streams import load_stream, read_subtree
+from .streams import LogRecords, create_stream, load_stream, read_subtree
 
 MOVED_AT_ONCE = 1000
 """The most segment records that one step moves."""
@@ -62,21 +62,25 @@ class Renaming:
 
     async def _rename_at_once(self, tx: TreeTransaction) -> None:
         """Move the whole stream in one transaction. `_move_other_records` checks that nobody else uses it."""
-        await self._claim_new_name(tx)
+        await self._begin_rename(tx)
         await self._move_segments(tx, await tx.children(self._source.segments))
         await self._move_other_records(tx)
 
     async def _begin_steps(self, tx: TreeTransaction) -> None:
         """Create an empty stream under the new name, and keep other clients out of both streams."""
-        await self._claim_new_name(tx)
+        await self._begin_rename(tx)
         await self._require_sole_user(tx)
-        for path, data in self._target.records().items():
-            tx.make(path, data)
+        create_stream(tx, self._target)
         tx.put(self._target.version, self._both_names)
         tx.put(self._source.version, self._both_names)
+        await self._shut_out_former_writers(tx)
 
-        # A writer that has lost its lock does not read `version` again, but each of its changes compares the version of
-        # the highest segment number. Writing the same number again makes those changes fail.
+    async def _shut_out_former_writers(self, tx: TreeTransaction) -> None:
+        """Keep a writer that has lost its lock, and so has not noticed the rename, from changing the segments.
+
+        Each such change requires that nobody else has written the record with the stream's highest segment number. So
+        this writes that record again, with the same number.
+        """
         highest_segment = await tx.get(self._source.segments)
         assert highest_segment is not None
         tx.put(self._source.segments, highest_segment.data)
@@ -103,23 +107,23 @@ class Renaming:
         await self._move_segments(tx, segment_names[:step_size])
         return False
 
-    async def _claim_new_name(self, tx: TreeTransaction) -> None:
-        """Make the changes with which every rename begins: retire the old name, and delete the truncation mark.
-
-        Raises `StreamExistsError` if the new name is taken.
-        """
+    async def _begin_rename(self, tx: TreeTransaction) -> None:
+        """Make the changes of every rename's first transaction. Raises `StreamExistsError` if the new name is taken."""
         stream = await load_stream(self._tree, self._source)
         if await tx.get(self._target.root) is not None:
             raise StreamExistsError(f"stream {self._target.name} already exists")
-
         await retire_name(tx, self._source)  # so that a later stream of the old name rejects this one's positions
-        # If an earlier stream had either name, readers may still hold that stream's positions. The record `reused`
-        # gives new segments a tag, which tells their positions from those. `stream.retired` is from before this rename.
+        await self._tag_positions_if_name_was_used(tx, stream)
+        await self._end_incarnation(tx, stream.incarnation)
+
+    async def _tag_positions_if_name_was_used(self, tx: TreeTransaction, stream: LogRecords) -> None:
+        """Make the renamed stream tag its new segments, if an earlier stream had its old name or its new one.
+
+        Readers may still hold positions of that earlier stream, which only a tag tells from this stream's.
+        """
         either_name_was_used = stream.retired or await is_retired(self._tree, self._target)
         if either_name_was_used:
-            tx.make(self._target.reused)
-
-        await self._end_incarnation(tx, stream.incarnation)
+            tx.make(self._target.reused)  # a stream with this record tags its new segments
 
     async def _end_incarnation(self, tx: TreeTransaction, incarnation: int) -> None:
         """Delete the records whose paths have the old stream's incarnation, since the renamed stream gets a new one.
@@ -156,17 +160,20 @@ class Renaming:
         for path, node in records.items():
             await tx.get(path)  # makes the commit fail if the record has changed, so that no update is lost
             tx.delete(path)
-            new_path = self._target.root + path.removeprefix(self._source.root)
-            if path == self._source.root:
-                # After `_begin_steps` the new root exists, and `make` leaves it alone. Writing the root again would
-                # change its write id, which is the stream's incarnation.
-                tx.make(new_path, node.data)
-            elif path == self._source.version:
-                tx.put(new_path, LAYOUT_VERSION)  # replaces the two names, and so lets clients in again
-            elif path != self._lock.path:  # the caller's lock member is only deleted
-                tx.put(new_path, node.data)
-
+            if path != self._lock.path:  # the caller's member of the lock is only deleted
+                self._copy_to_target(tx, path, node.data)
         await self._move_external_records(tx)
+
+    def _copy_to_target(self, tx: TreeTransaction, path: str, data: bytes) -> None:
+        """Store the new stream's counterpart of the old stream's record at `path`."""
+        new_path = self._target.root + path.removeprefix(self._source.root)
+        if path == self._source.root:
+            # The root's write id is the stream's incarnation, so a root that `_begin_steps` has created is left alone.
+            tx.make(new_path, data)
+        elif path == self._source.version:
+            tx.put(new_path, LAYOUT_VERSION)  # after a rename in steps, this lets clients in again
+        else:
+            tx.put(new_path, data)
 
     async def _move_external_records(self, tx: TreeTransaction) -> None:
         """Move the records that are outside the stream's root and are named after the stream, such as its settings."""

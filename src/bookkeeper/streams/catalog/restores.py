@@ -94,7 +94,10 @@ def replace_segments(
 
 
 def raise_counters(tx: TreeTransaction, records: LogRecords, newest: SegmentMetadata) -> None:
-    """Raise a stream's highest segment number and transaction id to those of its newest restored segment."""
+    """Raise a stream's highest segment number and transaction id to at least those of its newest restored segment.
+
+    The commit fails if a segment was added since `records` was read, because that writes the highest segment number.
+    """
     max_segment = max(newest.last_number, records.max_segment.value)
     max_txid = max(newest.last_txid, records.max_txid.value)
     tx.include(Write(records.paths.segments, encode_number(max_segment), records.max_segment.version))

@@ -1,8 +1,8 @@
 """Rewrites the records of completed segments, for truncation, retention and compaction (spec streams §4.4, §10).
 
 A record is deleted and created again instead of updated, because clients cache records by name. None of these changes
-takes the stream's lock. Instead, each applies the stream's truncation mark, and commits only if the mark is unchanged.
-So concurrent changes cannot undo each other.
+takes the stream's lock. Instead, each that stores a record commits only if the stream's truncation mark is unchanged.
+So concurrent changes cannot undo each other. `delete_record` stores nothing, and needs the mark only to exist.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from ..formats.truncation import marked
 from .pages import is_page
 from .paging import create_page, create_pages
 from .paths import LogPaths
-from .truncation_mark import Mark, require_unchanged, store_mark
+from .truncation_mark import Mark, raise_mark_version, require_unchanged, store_mark
 
 MARKED_AT_ONCE = 500
 """The most records that one transaction flags as truncated, even if the store allows more."""
@@ -37,15 +37,19 @@ async def flag_truncated(tx: TreeTransaction, paths: LogPaths, mark: Mark, recor
     batch: list[Operation] = []
     for new_record in _flagged_records(paths, records, mark.before):
         replacement: list[Operation] = [Delete(new_record.path), new_record]
-        records_in_batch = len(batch) // 2  # each takes a deletion and a creation
-        is_full = records_in_batch >= MARKED_AT_ONCE or not tx.limits.fits([mark_check, *batch, *replacement])
-        if batch and is_full:
+        if batch and not _has_room(tx, mark_check, batch, replacement):
             tx.include(mark_check, *batch)
             await tx.flush()
             batch = []
         batch += replacement
     if batch:
         tx.include(mark_check, *batch)
+
+
+def _has_room(tx: TreeTransaction, mark_check: Check, batch: list[Operation], replacement: list[Operation]) -> bool:
+    """Return whether the commit of `batch` can also hold the replacement of one more record."""
+    records_in_batch = len(batch) // 2  # each takes a deletion and a creation
+    return records_in_batch < MARKED_AT_ONCE and tx.limits.fits([mark_check, *batch, *replacement])
 
 
 def overwrite(tx: TreeTransaction, paths: LogPaths, mark: Mark, records: SegmentsByRecord, first_new: int) -> None:
@@ -85,7 +89,8 @@ def delete_record(tx: TreeTransaction, paths: LogPaths, mark: Mark, name: str) -
     The commit fails if the stream is gone, because its mark is then gone too. It also fails if the record is gone,
     because its segments may have moved into a page, from which they must still be deleted.
     """
-    tx.include(Check(mark.path), Delete(paths.segment(name)))
+    mark_exists = Check(mark.path)  # at any version: a deletion cannot undo a later truncation
+    tx.include(mark_exists, Delete(paths.segment(name)))
 
 
 def replace_with_pages(
@@ -104,11 +109,11 @@ def replace_with_pages(
 def replace_with_compacted(
     tx: TreeTransaction, paths: LogPaths, mark: Mark, old_names: Collection[str], segments: Sequence[SegmentMetadata]
 ) -> None:
-    """Delete segment records, and store segments that now have other ledgers in pages instead.
+    """Delete segment records, and store `segments` in pages instead, after compaction has given some new ledgers.
 
-    This writes the mark again, so that a concurrent change which has read the old records fails.
+    The segments are stored as they are given, with no further truncation. The commit fails if `mark` has changed.
     """
-    store_mark(tx, mark)
+    raise_mark_version(tx, mark)  # a concurrent change that has read the old records would restore the old ledgers
     for name in old_names:
         tx.include(Delete(paths.segment(name)))
     tx.include(*create_pages(paths, segments))

@@ -41,10 +41,11 @@ class LogHead:
     async def start(self, number: int, data: bytes, *, handover: Sequence[Operation]) -> Written:
         """Create the record of a segment in progress, and return the new versions of the records that were written.
 
-        `data` is the segment's encoded metadata.
-        The operations in `handover` commit in the same transaction. They remove the ledger's id from the stream's
-        `allocation` record, so that the next writer does not delete the ledger as unused. Raises `NotOwnerError`, and
-        `StreamStateError` if the segment number is out of sequence.
+        - `data`: the segment's encoded metadata.
+        - `handover`: operations that commit with it. They clear the records that list the segment's ledger as unused
+          (its intent and the stream's `allocation`), so that nobody deletes it. They may also check the writer's lock.
+
+        Raises `NotOwnerError`, and `StreamStateError` if the segment number is out of sequence.
         """
         self._check_next(number)
         changes = [
@@ -87,14 +88,14 @@ class LogHead:
     async def retract(self, number: int, also: Sequence[Operation] = ()) -> None:
         """Remove an empty segment in progress, so that its number is used again. Raises `NotOwnerError`.
 
-        To remove several segments, start with the newest, so that each call lowers the stream's highest segment number.
-        The operations in `also` commit in the same transaction.
+        Only removing the newest segment lowers the stream's highest segment number, so remove several newest first.
+        The operations in `also` commit with the removal. They restore the intent of the ledger, which is unused again.
         """
         is_newest = number == self.max_segment
         max_segment = self.max_segment - 1 if is_newest else self.max_segment
         changes = [
             Delete(self._paths.segment(inprogress_name(number)), ANY),
-            self._write_max_segment(max_segment),  # fails if another writer has started a segment with this number
+            self._write_max_segment(max_segment),  # even if unchanged, so that the commit fails after a takeover
             *also,
         ]
         await self._commit(changes, max_segment=max_segment)

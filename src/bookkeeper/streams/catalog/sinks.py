@@ -104,13 +104,13 @@ def fits_one_publish(
     per_stream: list[Operation] = [
         Write(longest_path, bytes(COUNTER_BYTES)),  # the highest segment number
         Write(longest_path, bytes(COUNTER_BYTES)),  # the highest transaction id
-        Write(longest_path, bytes(MARKER_BYTES)),  # room for the sink's marker to grow
     ]
     segment_count = len(stream_names)
     stream_count = len(set(stream_names))
-    operations = per_segment * segment_count + per_stream * stream_count
-    operations[-1] = Write(longest_path, bytes(marker_bytes + MARKER_BYTES))  # the marker is written only once
-    return limits.fits(operations)
+    # The marker is written once. Each stream adds `MARKER_BYTES` of room for it to grow, and this write has the first.
+    marker = Write(longest_path, bytes(marker_bytes + MARKER_BYTES))
+    further_room = [Write(longest_path, bytes(MARKER_BYTES))] * (stream_count - 1)
+    return limits.fits([*per_segment * segment_count, *per_stream * stream_count, marker, *further_room])
 
 
 async def delete_sink(tree: RecordTree, namespace: str, sink: str, expected: Version) -> None:

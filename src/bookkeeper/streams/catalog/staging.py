@@ -86,11 +86,17 @@ def _decode_run(path: str, node: Node | None) -> Run:
     """Parse a run's record. Raises `StagingLostError` if it is missing, and `StreamMetadataError` if it is damaged."""
     if node is None:
         raise StagingLostError(f"run {path} no longer exists: it was published or abandoned")
-    with _FORMAT.decoding(node.data, path, path=path, version=node.version) as run:
-        # `epoch` parses the record's name. Within this block, a `ValueError` becomes a `StreamMetadataError`.
+    unstored_fields = {"path": path, "version": node.version}
+    with _FORMAT.decoding(node.data, path, **unstored_fields) as run:  # raises a `ValueError` as `StreamMetadataError`
+        # Reject a malformed name now and not at its first use: `epoch` raises unless the name starts with a number.
         if run.epoch < 0:
             raise ValueError("it has no epoch")
         return run
+
+
+async def _require_run(tx: TreeTransaction, path: str) -> Run:
+    """Like `load_run`, but the commit fails if the run changes."""
+    return _decode_run(path, await tx.get(path))
 
 
 def _require_open(run: Run) -> Run:
@@ -126,7 +132,7 @@ async def beat(tree: RecordTree, path: str, now_ms: int, after_ms: float = 0.0) 
     """Record that a run is alive, unless that was done in the last `after_ms`. Raises `StagingLostError`."""
 
     async def store(tx: TreeTransaction) -> None:
-        run = _require_open(_decode_run(path, await tx.get(path)))
+        run = _require_open(await _require_run(tx, path))
         if now_ms - run.time >= after_ms:
             tx.put(path, encode_run(replace(run, time=now_ms)))
 
@@ -187,7 +193,7 @@ async def add_token(tree: RecordTree, run_path: str, ledger_id: int, creator_id:
 
     async def create(tx: TreeTransaction) -> None:
         await tx.prefetch([run_path, path])
-        run = _decode_run(run_path, await tx.get(run_path))  # the commit fails if the run ends meanwhile
+        run = await _require_run(tx, run_path)  # the commit fails if the run ends meanwhile
         _require_open(run)
         tx.put(path, creator_id)
 
@@ -206,11 +212,10 @@ async def delete_token(tree: RecordTree, run_path: str, ledger_id: int) -> None:
 
 
 async def add_part(tree: RecordTree, run_path: str, number: int, data: bytes) -> None:
-    """Store the segments of one step of a publish. Raises `StagingLostError` if the run is gone."""
+    """Store the segments of one step of a publish, unless they are stored already. Raises like `load_run`."""
 
     async def create(tx: TreeTransaction) -> None:
-        # Raise if the run is gone. Creating the part would otherwise bring it back, as an empty and unreadable record.
-        _decode_run(run_path, await tx.get(run_path))
+        await _require_run(tx, run_path)  # `make` would bring a deleted run back, as an empty and unreadable parent
         tx.make(part_path(run_path, number), data)
 
     await transact(tree, create)

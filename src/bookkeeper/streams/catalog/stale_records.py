@@ -56,13 +56,15 @@ async def drop_name(tree: RecordTree, paths: LogPaths) -> None:
 async def drop_unused_names(tree: RecordTree, namespace: str) -> list[str]:
     """Delete all directories without a stream below them. Return the names that were found to have a stream's root.
 
-    This walks the namespace one level at a time. A directory is in use if anything but directories is below it.
+    This walks the namespace one level at a time, and then deletes the directories that it has not found in use. One is
+    in use if a reserved record, such as a stream's root, or another application's record is anywhere below it.
     """
     directories: dict[str, Node] = {}  # parents first
     used_paths: set[str] = set()
     names_with_root = []
     level = [namespace]
     while level:
+        # List this level. A reserved child keeps its ancestors, and the other children may be directories.
         listings = await gather_bounded(partial(child_names, tree), level, AT_ONCE)
         children = []
         for path, names in zip(level, listings, strict=True):
@@ -73,6 +75,7 @@ async def drop_unused_names(tree: RecordTree, namespace: str) -> list[str]:
             if layout.STREAM_ROOT in names:
                 names_with_root.append(path.removeprefix(f"{namespace}/"))
 
+        # Descend into those that are directories. The rest are another application's, and keep their ancestors too.
         own_directories = await _own_directories(tree, namespace, children)
         foreign_paths = set(children).difference(own_directories)  # neither entered nor deleted
         for path in foreign_paths:

@@ -26,6 +26,9 @@ PARENTS_CHECKED = 200
 DROPPED = b"dropped"
 """The data of a stream's record `reused` once it has lost a segment. A coordinator clears it after its repair."""
 
+_LevelsBelow = dict[str, int | None]
+"""Paths, each with the number of levels of records below it, or None if that is unknown. With 0 it needs no listing."""
+
 
 @dataclass(frozen=True, slots=True)
 class LogRecords:
@@ -191,36 +194,43 @@ async def read_subtree(tx: TreeTransaction, paths: LogPaths) -> dict[str, Node]:
     This includes the members of its locks, and records that the layout does not declare. The result is empty if there
     is no root. The commit does not depend on these records, unless the caller reads them again with `tx.get`.
     """
-    # A record's depth is the number of levels below it. Knowing that it is 0 saves a listing. None means unknown.
-    declared_depths = {directory.below(paths.root): directory.depth for directory in layout.STREAM_DIRECTORIES}
-    declared_depths[paths.segments] = 0  # keeps the walk out of the segments
+    declared: _LevelsBelow = {directory.below(paths.root): directory.depth for directory in layout.STREAM_DIRECTORIES}
+    declared[paths.segments] = 0  # keeps the walk out of the segments
 
     found = {}
-    level: dict[str, int | None] = {paths.root: None}  # the paths of one level of the tree, each with its depth
+    level: _LevelsBelow = {paths.root: None}
     while level:
-        directories = [path for path, depth in level.items() if depth != 0]
+        directories = [path for path, levels_below in level.items() if levels_below != 0]
         await tx.prefetch(level, directories)  # the rest of this round reads from the cache
         for path in level:
             node = await tx.peek(path)
             if node is not None:
                 found[path] = node
-        next_level = {}
-        for directory in directories:
-            depth = level[directory]
-            child_depth = None if depth is None else depth - 1
-            for name in await tx.children(directory):
-                child = f"{directory}/{name}"
-                next_level[child] = declared_depths.get(child, child_depth)
-        level = next_level
+        level = await _next_level(tx, level, declared)
     return found
+
+
+async def _next_level(tx: TreeTransaction, level: _LevelsBelow, declared: _LevelsBelow) -> _LevelsBelow:
+    """List the children of the records in `level`. Each has one level less below it, unless it is in `declared`."""
+    children: _LevelsBelow = {}
+    for parent, levels_below in level.items():
+        if levels_below == 0:
+            continue
+        levels_below_child = None if levels_below is None else levels_below - 1
+        for name in await tx.children(parent):
+            child = f"{parent}/{name}"
+            children[child] = declared.get(child, levels_below_child)
+    return children
 
 
 async def note_dropped_segment(tree: RecordTree, paths: LogPaths, *, notify_coordinator: bool) -> None:
     """Record that a stream gives up a segment that may have held records, whose number it will use again.
 
-    This creates the record `reused`, which makes positions in later segments differ from those in the dropped one.
-    With `notify_coordinator`, the record gets the data `DROPPED`. If the stream is the log of a coordinator of Kafka's
-    transactions, that data tells the coordinator that its log has lost records. Raises `StreamNotFoundError`.
+    This creates the record `reused`, so later segments get tags that tell their positions from the dropped one's.
+    Raises `StreamNotFoundError`.
+
+    Set `notify_coordinator` if the stream may be the log of a coordinator of Kafka's transactions. The record's data
+    then tells the coordinator that its log has lost records, and needs a repair.
     """
 
     async def note(tx: TreeTransaction) -> None:

@@ -128,10 +128,11 @@ class StoredSubscribers:
         path = self._paths.subscriber(subscriber)
         lock_path = self._paths.subscriber_lock(subscriber)
         data = stored_text(position).encode()
-        lock_data = b"%b %d" % (data, min_txid) if min_txid > 0 else b""  # "POSITION TXID", which `min_txid` reads
+        # The lock's directory remembers `min_txid` as "POSITION TXID". A minimum of 0 or less would skip no record.
+        lock_data = b"%b %d" % (data, min_txid) if min_txid > 0 else b""
 
         async def store_position(tx: TreeTransaction) -> None:
-            lock_checks = [] if lock is None else await lock.guard()
+            lock_checks = [] if lock is None else await lock.guard()  # they fail the commit once the lock is lost
             await tx.prefetch([path, lock_path])
             node = await tx.get(path)
             stored = _decode_position(node)
@@ -174,7 +175,7 @@ class StoredSubscribers:
         lock_path = self._paths.subscriber_lock(subscriber)
 
         async def delete_subscriber(tx: TreeTransaction) -> None:
-            await tx.prefetch([path, lock_path], [lock_path])
+            await tx.prefetch([path, lock_path], [lock_path])  # both records, and the list of the lock's members
             node = await tx.peek(path)
             if node is None:
                 return

@@ -67,9 +67,10 @@ class Mark:
         return Cut(stored_text(self.before), stored_text(self.discarded), self.offset, freed)
 
     def advanced(self, before: DLSN, *, discard: bool = False, offset: int | None = None) -> Mark:
-        """Return a copy that truncates at least the records before a position, whose sequence id is `offset` if known.
+        """Return a copy that truncates the records before a position. A mark never moves back.
 
-        With `discard`, the copy truncates offloaded records too.
+        - `discard`: hide these records in offloaded copies too, and not only in ledgers.
+        - `offset`: the sequence id at `before`, if it is known. It is ignored unless the mark moves there.
         """
         mark = self
         if before > self.before:
@@ -86,6 +87,14 @@ class Mark:
 def store_mark(tx: TreeTransaction, mark: Mark) -> None:
     """Write a changed copy of a mark. The commit fails if another client has written the mark since it was read."""
     tx.include(Write(mark.path, _encode(mark), mark.version))
+
+
+def raise_mark_version(tx: TreeTransaction, mark: Mark) -> None:
+    """Write a mark unchanged, so that each concurrent transaction that depends on its version has to read again.
+
+    Like `require_unchanged`, this also makes the commit fail if another client has written the mark since it was read.
+    """
+    store_mark(tx, mark)
 
 
 def require_unchanged(tx: TreeTransaction, mark: Mark) -> None:
@@ -148,12 +157,14 @@ async def _create_mark(tx: TreeTransaction, tree: RecordTree, paths: LogPaths, i
 
     Such a mark must never come back, because other transactions take it as proof that their stream exists.
     """
-    version = await tx.get(paths.version)  # makes the commit fail if a deletion or a rename comes first
-    if version is None:
+    # A deletion or a rename changes this record, so reading it makes the commit fail if one of them comes first.
+    layout_record = await tx.get(paths.version)
+    if layout_record is None:
         raise paths.not_found()
-    check_layout(version.data, paths)  # raises during a rename
+    check_layout(layout_record.data, paths)  # raises during a rename
 
-    # `version` may belong to a later stream of this name. Read the root again, past the transaction's cache, to tell.
+    # If the stream was recreated after the caller read `incarnation`, that record is the new stream's and protects
+    # nothing. So read the root again, from `tree` because `tx` has cached it. `Conflict` restarts the transaction.
     root = await tree.get(paths.root)
     is_same_stream = root is not None and root.write_id == incarnation
     if not is_same_stream:
