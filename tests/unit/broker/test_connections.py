@@ -13,6 +13,7 @@ from bookkeeper.broker.encoding.codec import ELEMENTS_AT_ONCE
 from bookkeeper.broker.errors import Code
 from bookkeeper.broker.network import pacing
 from bookkeeper.broker.network.messages import KEYS, VERSIONS, find_api
+from bookkeeper.broker.network.received import SMALL_REQUEST
 from tests.simulator.workloads.broker.client import (
     Connection,
     KafkaRecord,
@@ -164,6 +165,22 @@ async def test_partly_received_requests_cannot_block_each_other(k):
         each.transport.write(request[200_000:])
     await k.sim.until(lambda: all(each.received for each in others))
     assert (stalled.closed.is_set(), await k.offset(), pools(k)) == (True, 3, (0, 0, 0))
+
+
+@simulated()
+async def test_a_pause_by_the_broker_does_not_count_as_the_clients_stall(k):
+    await k.create()
+    poll = encode_request(find_api(KEYS["Fetch"], 12), {"max_wait_ms": 40_000, "min_bytes": 1})
+    request = encode_request(find_api(KEYS["Produce"], 9), produce_request("t", 0, batch_of(bytes(500_000))))
+    first_part = 4 + SMALL_REQUEST  # the broker reads this much during the poll, and then pauses
+    client = await raw(k, poll + request[:first_part])
+    await k.sim.until(lambda: client.received, 60)
+    await asyncio.sleep(5)
+    assert not client.closed.is_set()
+    client.received = b""
+    client.transport.write(request[first_part:])
+    await k.sim.until(lambda: client.received)
+    assert await k.offset() == 1
 
 
 @pytest.mark.parametrize("cut", [0, 5, 30])

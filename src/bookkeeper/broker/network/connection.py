@@ -172,7 +172,7 @@ class Connection(asyncio.Protocol):
         self._transferred = (0, 0)
         """The bytes received and the bytes unsent at the last check of the deadlines."""
         self._transferred_at = self._opened_at
-        """When that check last found a change."""
+        """When that check last found a change, or reading was resumed."""
 
     # --- life cycle ---
 
@@ -204,7 +204,7 @@ class Connection(asyncio.Protocol):
         if len(service.connections) >= service.max_connections:
             self._reject("limit", f"the broker has {service.max_connections} connections (max.connections)")
             return False
-        if service.awaits_revocations:
+        if service.awaits_revocations:  # a metadata restore may have brought back access that was since revoked
             self._reject("restore", "the restored ACLs and users wait for `bookkeeper metadata roll-forward`")
             return False
         service.connections[self] = None
@@ -221,13 +221,18 @@ class Connection(asyncio.Protocol):
         if exc is not None and not self._established:  # the TLS handshake has failed
             self._note_rejection("tls", describe(exc))
         self._lost = True
+        self._cancel_long_poll()
+        # The transport has dropped its write buffer. As if that had drained, free its memory and start requests again.
+        self.resume_writing()
+        self._flush()
+
+    def _cancel_long_poll(self) -> None:
+        """End the long poll in flight, if there is one, without a response."""
         if self._blocking is not None and self._blocking_is_long_poll:
             self._blocking.cancel()
             self._blocking = None
             if self._pending:
-                self._pending[-1].response = []  # the long poll, which is the newest request, ends without a response
-        self.resume_writing()  # frees the memory of unsent responses, and lets the buffered requests start
-        self._flush()
+                self._pending[-1].response = []  # it is the newest request, because it has blocked later ones
 
     def _release(self) -> None:
         """Free all that the connection holds, after its socket has closed and its last request has ended."""
@@ -260,7 +265,8 @@ class Connection(asyncio.Protocol):
     def reset_if_older(self, time: float) -> None:
         """Close the connection with a TCP reset if it was opened by `time`.
 
-        A normal close would wait behind unacknowledged data.
+        A broker that has lost its registration calls this with the time of that loss, to drop the clients that it had
+        then. A normal close would wait behind unacknowledged data.
         """
         if self._opened_at <= time and not self._lost and self._transport is not None:
             self._closing = True
@@ -279,15 +285,15 @@ class Connection(asyncio.Protocol):
         log.log(level, "closing the connection from %s: %s", self._host, printable(detail))
 
     def check_deadlines(self, now: float) -> None:
-        """Close the connection if it is stalled or idle. Called about once a second."""
+        """Close the connection if one of its deadlines has passed. Called about once a second.
+
+        There are deadlines for authenticating, for a transfer, for being idle, and for a forced refresh (`_refresh`).
+        """
         if self._lost:
             return
         assert self._transport is not None
         unsent = self._transport.get_write_buffer_size()
-        transferred = self._total_received, unsent
-        if transferred != self._transferred:
-            self._transferred = transferred
-            self._transferred_at = now
+        self._note_progress(now, unsent)
         is_sending = unsent > 0
         is_receiving = self._reading and 0 < self._received.size < self._needed
 
@@ -299,15 +305,27 @@ class Connection(asyncio.Protocol):
             if self._is_stalled(now, is_receiving):
                 activity = "reading responses" if is_sending else "sending a request"
                 self._reject("stalled", f"it is too slow in {activity}")
-        elif not self._pending:
-            idle_since = max(self._active_at, self._muted_until)  # a throttled client is not idle
-            idle_ms = (now - idle_since) * 1000
-            if idle_ms > self._service.config.connections_max_idle_ms:
-                self.close()
+        elif self._is_idle_too_long(now):
+            self.close()
 
         must_force_refresh = now >= self._refresh.close_at
         if must_force_refresh and not self._pending:
             self.close()
+
+    def _note_progress(self, now: float, unsent: int) -> None:
+        """Update `_transferred_at` if bytes have moved in either direction since the previous call."""
+        transferred = self._total_received, unsent
+        if transferred != self._transferred:
+            self._transferred = transferred
+            self._transferred_at = now
+
+    def _is_idle_too_long(self, now: float) -> bool:
+        """Return whether the connection has had no request in flight for `connections.max.idle.ms`."""
+        if self._pending:
+            return False
+        idle_since = max(self._active_at, self._muted_until)  # a throttled client is not idle
+        idle_ms = (now - idle_since) * 1000
+        return idle_ms > self._service.config.connections_max_idle_ms
 
     def _is_stalled(self, now: float, is_receiving: bool) -> bool:
         """Return whether a transfer has taken too long. It has less time if other connections need its memory."""
@@ -361,6 +379,7 @@ class Connection(asyncio.Protocol):
         self._reading = should_read
         self._active_at = self._now()
         if should_read:
+            self._transferred_at = self._active_at  # the client could not send during the pause
             self._transport.resume_reading()
         else:
             self._transport.pause_reading()
@@ -406,21 +425,21 @@ class Connection(asyncio.Protocol):
 
     def _start_requests(self) -> None:
         """Start a bounded number of buffered requests, and charge that work to the client."""
-        if not self._has_complete_request():
+        if not self._frame_next_request():
             return
         previous_account = self._scheduler.switch(self._account)
         try:
             for _ in range(REQUESTS_PER_ITERATION):
-                if not self._start_next() or not self._has_complete_request():
+                if not self._start_next() or not self._frame_next_request():
                     return
             self._soon(self._process)  # further requests are buffered, but other connections go first
         finally:
             self._scheduler.switch(previous_account)
 
-    def _has_complete_request(self) -> bool:
-        """Return whether the connection is ready for another request, and the next request has arrived whole.
+    def _frame_next_request(self) -> bool:
+        """Set `_needed` to the next request's size, as far as it is known. Return whether that much has arrived.
 
-        If the connection is ready, this sets `_needed` to that request's size, as far as the received bytes show it.
+        While no request may start, this only returns False. Raises `CloseConnection` if the size is invalid.
         """
         if self._closing or self._blocking is not None or len(self._pending) >= MAX_IN_FLIGHT:
             return False
@@ -535,9 +554,13 @@ class Connection(asyncio.Protocol):
         self._scheduler.switch(self._account)
 
     def _decode(self, key: int, version: int, data: bytes, start: int, end: int) -> _Decoded | None:
-        """Decode a request. For a large one, return None and keep it buffered until a background task decodes it."""
+        """Decode a request. For a large one, return None and keep it buffered until a background task decodes it.
+
+        Raises `CloseConnection` if the request is malformed.
+        """
         if key == _API_VERSIONS and version > VERSIONS["ApiVersions"][1]:
-            version = 0  # the response tells a newer client which versions to use
+            # Kafka's rule for a client that is too new: respond in version 0, with an error and the supported versions.
+            version = 0
         try:
             api = find_api(key, version)
             decoder = Decoder(data, start, end, api.flexible, ELEMENTS_AT_ONCE)
@@ -582,7 +605,11 @@ class Connection(asyncio.Protocol):
         return self._service.tasks.spawn(self._scheduler.run(account, work, takes_turns=takes_turns), name=name)
 
     def _start(self, pending: _Pending, version: int, client_id: str, body: Message) -> None:
-        """Pass a decoded request to its handler."""
+        """Count a decoded request as in flight, and pass it to its handler.
+
+        Produce is served right here, and any other API by `_dispatch`. Raises `CloseConnection` if the client must
+        authenticate first.
+        """
         api = pending.api
         account = pending.account
         self._active_at = pending.started
@@ -689,13 +716,16 @@ class Connection(asyncio.Protocol):
         """Return how many bytes are needed for the next SASL token, which comes without a request header.
 
         A prefix gives the token's size, and counts too. Until the prefix has arrived, the result is only its size.
+        Raises `CloseConnection` if the token is too large, or the client has gone.
         """
         received = self._received
         size = _SIZE_BYTES
         if received.size >= _SIZE_BYTES:
             data = received.peek(_SIZE_BYTES)
             size += int.from_bytes(data[received.start : received.start + _SIZE_BYTES])
-        if size > SMALL_REQUEST or self._lost:
+        is_too_large = size > SMALL_REQUEST  # the limit for all that a client sends before it has authenticated
+        has_left = self._lost  # it cannot complete its login then, so none of its requests may be served
+        if is_too_large or has_left:
             raise CloseConnection(f"it sent a SASL token of more than {SMALL_REQUEST} bytes, or left without one")
         return size
 
@@ -746,9 +776,11 @@ class Connection(asyncio.Protocol):
     # --- responses ---
 
     def _reply(self, pending: _Pending, outcome: Message | CloseConnection | None) -> None:
-        """End a request with a response, by closing the connection, or with None silently.
+        """End a request with its handler's `outcome`, and go on with the next requests.
 
-        A response leaves after those of the earlier requests.
+        - A message is the response. It leaves after those of the earlier requests.
+        - None means that the request gets no response, like a Produce request with `acks=0`.
+        - `CloseConnection` closes the connection after the earlier responses.
         """
         now = self._now()
         self._active_at = now
@@ -768,8 +800,9 @@ class Connection(asyncio.Protocol):
                 self._encode(pending, outcome)
 
         # A group of confirmations ends several Produce requests, whose responses should leave in one write.
-        may_end_with_others = len(self._pending) != 1 or self._received.size > 0
-        should_wait_for_others = pending.api.name == "Produce" and may_end_with_others and not self._closing
+        # So the write waits for the loop's next iteration, unless no other request is in flight or buffered.
+        is_only_request = len(self._pending) == 1 and self._received.size == 0
+        should_wait_for_others = pending.api.name == "Produce" and not is_only_request and not self._closing
         if not should_wait_for_others:
             self._flush_and_continue()
         elif not self._flush_is_scheduled:
