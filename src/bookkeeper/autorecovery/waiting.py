@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Sequence, Set
 from enum import Enum, auto
 from itertools import islice
 from typing import NamedTuple
@@ -147,17 +147,19 @@ class WaitingLedgers:
             return _Finding.REPAIRABLE  # a bookie has returned, or another worker has replaced it
         if await self._can_progress(record, last_confirmed, missing):
             return _Finding.REPAIRABLE
+        if await self._has_mark_changed(ledger_id, cause, available):
+            return _Finding.CHANGED
+        return _Finding.NOTHING
+
+    async def _has_mark_changed(self, ledger_id: int, cause: _Cause, available: Set[BookieId]) -> bool:
+        """Return whether a waiting ledger's mark was cleared, or has a new report that is worth an examination."""
         mark = await self._marks.info(ledger_id)
         if mark is None:
-            return _Finding.CHANGED  # somebody has cleared the mark
-        # Each new report changes the mark's version. But a writer keeps reporting an absent bookie, about which the
-        # worker can do nothing. So a new version counts only if the mark also names a running bookie.
-        names_running_bookie = not available.isdisjoint(mark.replicas)
-        if names_running_bookie:
-            was_reported_again = await self._marks.mark_version(ledger_id) != cause.mark_version
-            if was_reported_again:
-                return _Finding.CHANGED
-        return _Finding.NOTHING
+            return True
+        names_only_absent_bookies = available.isdisjoint(mark.replicas)
+        if names_only_absent_bookies:
+            return False  # a writer keeps reporting those, and the worker can do nothing about them
+        return await self._marks.mark_version(ledger_id) != cause.mark_version  # each report changes the version
 
     async def _can_progress(self, record: LedgerMetadata, last_confirmed: int, missing: frozenset[BookieId]) -> bool:
         """Return whether the ledger has an unfinished recovery, or a replacement for a `missing` bookie."""

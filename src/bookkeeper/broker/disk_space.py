@@ -60,6 +60,13 @@ _UNLIMITED = _Room(math.inf, 1)
 """That of a bookie that does not report its headroom, such as Java's."""
 
 
+def _refusal_reason(topic: str) -> str:
+    return (
+        f"the bookies' disks are almost full, and topic {topic} grows too fast for the space that is left: "
+        "free space or add a disk, after which writes resume; `bookkeeper doctor` lists what holds the space"
+    )
+
+
 class DiskSpace:
     """Estimates the bookies' headroom, and decides which produced batches to refuse.
 
@@ -96,7 +103,9 @@ class DiskSpace:
             rate = (self._average_bytes.get(topic, 0) + self._offered[topic]) / AVERAGE_SECONDS
             grows_too_fast = rate * LASTING_SECONDS > headroom
             if grows_too_fast:
-                return self._explain(topic, headroom)
+                reason = _refusal_reason(topic)
+                self._warn(reason, headroom)
+                return reason
         self._unmeasured += size
         return None
 
@@ -104,27 +113,28 @@ class DiskSpace:
         """Estimate the present headroom."""
         return self._room.headroom - self._unmeasured * self._disk_bytes_per_byte
 
-    def _explain(self, topic: str, headroom: float) -> str:
-        """Return the reason for refusing a topic's batch. Also log it, at most once in `WARNING_SECONDS`."""
-        reason = (
-            f"the bookies' disks are almost full, and topic {topic} grows too fast for the space that is left: "
-            "free space or add a disk, after which writes resume; `bookkeeper doctor` lists what holds the space"
-        )
+    def _warn(self, reason: str, headroom: float) -> None:
+        """Log a refusal, at most once in `WARNING_SECONDS`."""
         if self._runtime.now() >= self._warned_at + WARNING_SECONDS:
             self._warned_at = self._runtime.now()
             log.warning("refusing records with %s of headroom, because %s", human_bytes(int(max(headroom, 0))), reason)
-        return reason
 
     async def check(self) -> None:
         """Update the topics' rates, and ask the bookies for their headroom if it may matter. Call this periodically."""
         self._update_averages()
-        is_outdated = self._runtime.now() >= self._measured_at + REMEASURE_SECONDS
-        is_within_margin = self._headroom() < self._room.margin
-        is_near_margin = self._headroom() < 2 * self._room.margin
-        has_accepted_bytes = self._unmeasured != 0
-        may_have_shrunk = has_accepted_bytes and (is_outdated or is_near_margin)
-        if is_within_margin or may_have_shrunk:  # within the margin, only a measurement finds that space was freed
+        if self._needs_measurement():
             await self._measure()
+
+    def _needs_measurement(self) -> bool:
+        """Return whether the bookies' real headroom could change which batches are refused."""
+        headroom = self._headroom()
+        if headroom < self._room.margin:
+            return True  # topics may be refused, and only a measurement finds that space was freed
+        if not self._unmeasured:
+            return False  # this broker has accepted nothing that the last measurement lacks
+        is_near_margin = headroom < 2 * self._room.margin
+        is_outdated = self._runtime.now() >= self._measured_at + REMEASURE_SECONDS
+        return is_near_margin or is_outdated
 
     def _update_averages(self) -> None:
         """Add the bytes since the last check to each topic's moving average. Forget topics below one byte."""

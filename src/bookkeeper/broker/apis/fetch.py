@@ -80,8 +80,10 @@ class FetchApi:
     def _result(self, request: Request[wire.FetchRequest], response: Message, fetch: PartitionFetch) -> Message:
         """Return a partition's part of the response, without its records. Count the records' bytes as traffic.
 
-        If the partition failed after it had collected records, the client gets the records and no error. `response` is
-        changed only by a failure, which may add the address of the partition's leader.
+        The result is an error if the client may not read the partition here. Otherwise, collected records go before
+        any later failure, which is reported only if there are none.
+
+        `response` is passed on to `_failure`, which may add the address of the partition's leader to it.
         """
         partition = fetch.partition
         if partition is None:  # it is unknown, led elsewhere or forbidden, or the client's leader epoch is refused

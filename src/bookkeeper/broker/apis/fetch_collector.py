@@ -137,7 +137,12 @@ class FetchCollector:
         self._timer: asyncio.TimerHandle | None = None
 
     async def run(self, max_wait: float) -> None:
-        """Collect records into `fetches`, for up to `max_wait` seconds."""
+        """Collect records into `fetches`, in rounds, until the response is complete or `max_wait` seconds have passed.
+
+        The deadline moves in two cases. An empty response waits longer for partitions that are still being opened.
+        And it waits less if a consumer is in a *gap*: only missing offsets follow its position. If no record arrives,
+        that consumer gets a batch that moves it past the gap.
+        """
         wake = self._session.wake  # set when a partition changes, when memory is free again, and by the timer
         deadline = self._now() + max_wait
         may_shorten_wait = max_wait > 0
@@ -153,8 +158,8 @@ class FetchCollector:
                         break
                     self._expire_in(extra_wait)
                 elif may_shorten_wait and self._fetches_in_gaps():
-                    # A client may ask for missing offsets again and again, so it waits for a record. It waits only
-                    # half the time, because kafka-go does not pass a gap after its deadline.
+                    # Without any wait, a client that stays in the gap would fetch in a busy loop. After the full
+                    # wait, kafka-go would be past its own deadline, and would not skip the gap. So wait half the time.
                     self._expire_in((deadline - self._now()) / 2)
                     may_shorten_wait = False
                 await wake.wait()
@@ -273,18 +278,21 @@ class FetchCollector:
             self._first_needs_read = False  # the reads are over, so partitions that were held back may add batches now
             needs_read = await paced(self._add_read_or_cached, fetches)
 
-            # The next pass reads the partitions whose batches have left the cache during this one. It also reads those
-            # that got no room in this pass, but only if the reads that got room have left the response mostly empty.
+            # Choose the partitions for the next pass. Normally each gets one attempt, so only those remain whose
+            # batches have left the cache during this pass.
             finished = set(to_read)
             is_mostly_empty = self._size < self._room  # `_room` is what remains, so less than half is used
             if any(got_room) and is_mostly_empty:
+                # The reads found far less than they reserved. Retry those that got no room, and run more at once.
                 finished = set(compress(to_read, got_room))
                 self._overbooking *= OVERBOOKING_GROWTH
             to_read = [fetch for fetch in compress(fetches, needs_read) if fetch not in finished]
-            fetches = to_read
+            fetches = to_read  # the others have nothing more to add in this round
 
     def _add_cached(self, fetch: PartitionFetch) -> bool:
         """Add a partition's cached batches to the response. Return whether the partition needs a read from the bookies.
+
+        Fails the partition instead if it has stopped, or if the requested records are deleted.
 
         A cache miss while the response is empty sets `_first_needs_read`, which makes the calls for later partitions
         add nothing.
@@ -321,8 +329,8 @@ class FetchCollector:
                 break  # an earlier partition must add the response's first batch, after its read
             batch, next_offset = cached
             size = len(batch)
-            exceeds_memory_share = size > limit and bool(fetch.batches)
-            if exceeds_memory_share or not self._fits(fetch, size):
+            exceeds_limit = size > limit and bool(fetch.batches)  # a partition's first batch need only pass `_fits`
+            if exceeds_limit or not self._fits(fetch, size):
                 self._min_bytes = 0  # records are left over, so respond without waiting for more
                 break
             self._add(fetch, [batch], size, next_offset)
@@ -333,9 +341,10 @@ class FetchCollector:
         return False
 
     def _check_if_at_tail(self, fetch: PartitionFetch, end: int) -> None:
-        """Set `fetch.is_at_tail` if the consumer has reached the previously seen end of the log. Remember the new end.
+        """Set `fetch.is_at_tail`, which lets it use the memory's reserve, and remember `end` for the next call.
 
-        The current `end` would be too strict a test, because a busy log grows between two fetches.
+        A consumer is at the tail if it has reached the end that the previous call saw. The current `end` would be too
+        strict a test, because a busy log grows between two fetches.
         """
         previous_end = fetch.slot.known_end
         if previous_end is None:  # the session examines this partition for the first time
@@ -352,6 +361,7 @@ class FetchCollector:
             return None
         if not partition.log.is_as_written(offset):  # compaction or truncation may have removed some of its records
             return None
+        # The cache also holds aborted records, and only a read filters them out. None is at or after `committed_from`.
         may_be_aborted = self._read_committed and offset < partition.stable.committed_from
         if may_be_aborted:
             return None
@@ -443,7 +453,10 @@ class FetchCollector:
         ]
 
     async def _cover_gap(self, fetch: PartitionFetch) -> None:
-        """Add a batch without records for the application, which moves the consumer to the end of the log."""
+        """Add a batch without records for the application, which moves the consumer to the end of the log.
+
+        The gap runs from `fetch.gap_start` to `fetch.offset`. If the response has no room, a later fetch covers it.
+        """
         partition = fetch.partition
         assert partition is not None
         assert fetch.gap_start is not None

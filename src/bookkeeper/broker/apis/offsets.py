@@ -56,7 +56,8 @@ class OffsetApis:
                 return _version_0_result(partition, found, wanted["max_num_offsets"])
             if found is None:
                 return {}  # the fields default to -1, which means that there is no such offset
-            return {"offset": found.offset, "timestamp": found.timestamp, "leader_epoch": self._cluster.epoch}
+            record_epoch = self._cluster.epoch  # it changes with a metadata restore, and not with the leader
+            return {"offset": found.offset, "timestamp": found.timestamp, "leader_epoch": record_epoch}
 
         topics = request.body["topics"]
         return await serve_partitions(topics, list_offset, name_field="name", index_field="partition_index")
@@ -75,13 +76,15 @@ class OffsetApis:
             if not request.access.allows(Operation.CLUSTER_ACTION, CLUSTER):
                 request.access.check(Operation.DESCRIBE, TOPIC, topic_name)
             partition = await finder.find(topic_name, wanted["partition"], wanted["current_leader_epoch"])
-            # A consumer goes back to the returned offset if it is beyond it, so this end must not be outdated.
+            # A consumer that is beyond the returned offset goes back to it. So use an end that no consumer has passed,
+            # which includes the records that an earlier leader may have served.
             log_end = await offsets.highest_position(partition)
 
             epoch = wanted["leader_epoch"]
             is_known_epoch = 0 <= epoch <= cluster.highest_epoch
             if not is_known_epoch:
                 return {}  # the fields default to -1, which means that the epoch and its end are undefined
+            # No record is served with a higher epoch than the broker's `current` one, so the search caps them too.
             next_epoch_start = await partition.log.end_of_epoch(epoch, current=cluster.epoch)
             end_offset = log_end if next_epoch_start is None else next_epoch_start
             return {"leader_epoch": epoch, "end_offset": end_offset}

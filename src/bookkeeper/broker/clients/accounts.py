@@ -128,19 +128,24 @@ class Account:
             return max(fetch_delay, request_delay)
         return request_delay
 
-    def max_fetch_bytes(self, otherwise: int) -> int:
-        """Return a size limit for a Fetch response: one second of the client's quota, divided among its connections.
-
-        `otherwise` is the limit without a quota, which the result never exceeds.
-        """
+    def max_fetch_bytes(self, limit: int) -> int:
+        """Lower a Fetch response's size `limit` to one second of the client's quota, divided among its connections."""
         if self.limiters is None or self.limiters.fetch is None:
-            return otherwise
+            return limit
         share = int(self.limiters.fetch.rate / max(self.connections, 1))
-        return min(max(share, MIN_FETCH_BYTES), otherwise)
+        return min(max(share, MIN_FETCH_BYTES), limit)
 
 
 def _use(limiter: RateLimiter | None, amount: float, now: float) -> float:
     return 0.0 if limiter is None else limiter.use(amount, now)
+
+
+def _new_limiter(kind: str, limit: float) -> RateLimiter:
+    """Return a limiter for a quota, whose `limit` is a percentage of the time or else in bytes per second."""
+    if kind == REQUEST_PERCENTAGE:
+        seconds_per_second = limit / 100
+        return RateLimiter(seconds_per_second, max_debt_seconds=MAX_REQUEST_DEBT_SECONDS)
+    return RateLimiter(limit, max_debt_seconds=math.inf)
 
 
 class Accounts:
@@ -198,12 +203,11 @@ class Accounts:
         quota = quotas.find(kind, client.user, client.client_id)
         if quota is None:
             return None
-        if kind == REQUEST_PERCENTAGE:
-            seconds_per_second = quota.limit / 100
-            new_limiter = RateLimiter(seconds_per_second, max_debt_seconds=MAX_REQUEST_DEBT_SECONDS)
-        else:
-            new_limiter = RateLimiter(quota.limit, max_debt_seconds=math.inf)
-        return self._limiters.setdefault((kind, quota), new_limiter)  # an existing one is preferred
+        limiter = self._limiters.get((kind, quota))
+        if limiter is None:
+            limiter = _new_limiter(kind, quota.limit)
+            self._limiters[kind, quota] = limiter
+        return limiter
 
     async def review(self) -> None:
         """Drop the accounts that have long been idle, and start a new period of `recent_usage` for the others."""

@@ -38,8 +38,12 @@ UNKNOWN_EPOCH = -1
 
 
 def first_assignment_epoch(record_epoch: int) -> int:
-    """Return the lowest assignment epoch that belongs to a record epoch."""
-    was_restored = record_epoch > LAST_INITIAL_BLOCK  # a new cluster starts in epoch 0, or on etcd in epoch 1
+    """Return the lowest assignment epoch that belongs to a record epoch.
+
+    In a new cluster, both counters start at the same value. A restore makes the assignment epoch skip ahead.
+    """
+    # A record epoch is the number of a block of ledger ids. A new cluster uses block 0, or on etcd block 1.
+    was_restored = record_epoch > LAST_INITIAL_BLOCK
     if not was_restored:
         return record_epoch
     return min(record_epoch * ASSIGNMENTS_PER_EPOCH, MAX_EPOCH)
@@ -63,6 +67,21 @@ class AssignmentEpoch(NamedTuple):
             return self.latest
         own = min(topic.leader_epochs[partition], self.latest)  # a backup may have copied the topic after the counter
         return max(own, self.floor)
+
+
+def _past_known_epochs(stored: AssignmentEpoch, *, highest_seen: int, record_epoch: int) -> AssignmentEpoch:
+    """Return the `stored` assignment epoch, raised past the values that clients may know from before a restore.
+
+    Those are the values of earlier record epochs, and those up to the highest that this broker has seen.
+    """
+    lowest_allowed = first_assignment_epoch(record_epoch)
+    was_set_back = stored.latest < highest_seen  # only a restore does that
+    if was_set_back:
+        lowest_allowed = max(lowest_allowed, next_epoch(highest_seen))
+    if stored.latest >= lowest_allowed:
+        return stored
+    # The new floor raises the leader epoch of every partition, which makes each consumer validate its position.
+    return AssignmentEpoch(latest=lowest_allowed, floor=lowest_allowed)
 
 
 class _Record(NamedTuple):
@@ -105,7 +124,10 @@ class LeaderEpoch:
         """The number of the latest read that has succeeded."""
 
     def issued(self, ledger_id: int) -> int:
-        """Return the record epoch of a ledger id, and advance the broker's record epoch to at least that value."""
+        """Note that the cluster has issued a ledger id, and return the id's record epoch.
+
+        If that is higher than this broker's record epoch, the broker adopts it, and wakes `publish` to store it.
+        """
         epoch = epoch_of(ledger_id)
         if epoch > self.value:
             self.value = epoch
@@ -156,14 +178,8 @@ class LeaderEpoch:
         async def advance(rows: Rows) -> Rows:
             """Return the epochs to store in place of `rows`."""
             stored = self._observe(rows)
-            was_restored = stored.latest < highest_seen  # nothing else lowers the stored counter
-            # After a restore, the counter must pass the values that clients may know: those that this broker has seen,
-            # and all that belong to earlier record epochs.
-            latest = next_epoch(highest_seen) if was_restored else stored.latest
-            latest = max(latest, first_assignment_epoch(self.value))
-            has_jumped = latest != stored.latest
-            floor = latest if has_jumped else stored.floor  # a new floor makes every consumer validate its position
-            return {"epoch": self.value, "assignment": latest, "floor": floor}
+            assignment = _past_known_epochs(stored, highest_seen=highest_seen, record_epoch=self.value)
+            return {"epoch": self.value, "assignment": assignment.latest, "floor": assignment.floor}
 
         await self._advance_to_next_ledger()
         updated = await self._record.update(advance)

@@ -111,11 +111,7 @@ class Registration:
         log.info("registered again as broker %d", cluster.node_id)
 
     async def _leave_when_ended(self, registration: EphemeralNode) -> None:
-        """Leave once the session is lost, the broker withdraws, or another broker takes its node id.
-
-        If the other broker also has this broker's addresses, wait until its registration has ended. Otherwise the two
-        would take the id from each other forever.
-        """
+        """Leave once the session is lost, the broker withdraws, or another broker takes its node id."""
         cluster = self._cluster
         stops_serving = cluster.until(lambda: cluster.withdrawn or not cluster.active)
         await first_completed([registration.lost.wait(), stops_serving])
@@ -124,10 +120,16 @@ class Registration:
             log.warning("broker %d has lost its registration and serves nothing until it is back", cluster.node_id)
         cluster.lost_at = self._namespace.context.runtime.now()
         await self.leave()
+        if holder is not None:
+            await self._wait_if_duplicate(holder, ended=registration)
 
-        if holder is None:
-            return
-        is_newer = age_rank(holder.path) > age_rank(registration.path)
+    async def _wait_if_duplicate(self, holder: Node, *, ended: EphemeralNode) -> None:
+        """If the `holder` of this broker's node id is a newer broker with the same addresses, wait until it has left.
+
+        Each would take the other for its own previous run, so they would take the id from each other forever.
+        """
+        cluster = self._cluster
+        is_newer = age_rank(holder.path) > age_rank(ended.path)
         has_same_address = holder.endpoints == cluster.endpoints
         if is_newer and has_same_address:
             log.error("another broker advertises %s: give each broker its own address", holder.address)
@@ -147,7 +149,10 @@ class Registration:
         return await tree.create_ephemeral(self.directory, lambda session: f"broker-{session:x}-", node.encode())
 
     async def _with_own_id(self, stored: Rows) -> Rows:
-        """Return the table of node ids by address, with this broker and the other running ones at its end."""
+        """Choose this broker's node id, and return the table of node ids by address that includes it.
+
+        The running brokers go to the table's end, so that its first rows are those unused for the longest time.
+        """
         running = {}  # node ids by address
         for node in self._cluster.brokers.values():
             for endpoint in node.endpoints.values():
@@ -155,14 +160,7 @@ class Registration:
         own_id = self._choose_id({**stored, **running})
         for endpoint in self._cluster.endpoints.values():
             running[str(endpoint)] = own_id
-
-        # A stopped broker's row stays until its address or its id is used again, or it is among the oldest of too many.
-        stopped = []
-        for address, node_id in stored.items():
-            is_in_use = address in running or node_id in running.values()
-            if not is_in_use:
-                stopped.append((address, node_id))
-        return dict(stopped[-REMEMBERED_ADDRESSES:]) | running
+        return _stopped_rows(stored, running) | running
 
     def _choose_id(self, ids_by_address: Rows) -> int:
         """Return the configured node id, or else the one last used at this broker's address, or else a new one."""
@@ -192,3 +190,13 @@ class Registration:
         while node_id in taken:
             node_id += 1
         return node_id
+
+
+def _stopped_rows(stored: Rows, running: Rows) -> dict[str, int]:
+    """Return the `stored` rows whose address and node id no running broker uses. Of too many, keep the newest."""
+    stopped = []
+    for address, node_id in stored.items():
+        is_in_use = address in running or node_id in running.values()
+        if not is_in_use:
+            stopped.append((address, node_id))
+    return dict(stopped[-REMEMBERED_ADDRESSES:])

@@ -214,16 +214,19 @@ class Cluster:
         """Return the topics together with the assignment epoch that belongs to their leaders, and the brokers.
 
         If topics were paired with the epoch of another moment, one leader epoch could be announced with two leaders.
-        But these are separate records, which each round reads concurrently. So each round verifies the result of the
-        previous one, starting with the cached values.
+        But these are separate records, which a round reads concurrently. So `topics` and `epoch` are only a candidate,
+        at first from the cache, and the next round must confirm two things:
 
-        The previous round's topics are accepted if they were current at some moment since this call, and the epoch was
-        the same before and after that moment. The brokers are then read after that moment too, so they include every
-        leader that still runs.
+        1. The epoch is still the same.
+        2. The topics were current at some moment of this call. Either they are still the same, or they are *recent*:
+           this call has read them between two reads of that epoch.
+
+        Otherwise that round's result is the next candidate. The brokers come from the confirming round, so they are
+        newer than the topics, and include every leader that still runs.
         """
         topics = self.catalog.topic_list.cached
         epoch = self.leader_epoch.stored
-        topics_are_recent = False  # whether `topics` was read in this call, and after `epoch`
+        topics_are_recent = False
         for _ in range(MAX_ATTEMPTS):
             latest = await self._read_round(with_factors=self._has_new_topic(topics))
             epoch_is_unchanged = latest.assignment_epoch == epoch
@@ -244,7 +247,7 @@ class Cluster:
         `with_factors` also reloads the replication factors. A new topic needs that, because their watch may lag.
         """
         epoch_and_brokers = both(self.leader_epoch.read_assignment(), read_brokers(self._namespace, self.brokers))
-        if with_factors:
+        if with_factors:  # `overlapped` runs both at once, and returns only the second one's result
             epoch_and_brokers = overlapped(self.refresh_factors(), epoch_and_brokers)
         topics, (epoch, brokers) = await both(self.catalog.stored(), epoch_and_brokers)
         return _Snapshot(topics, epoch, brokers)
@@ -274,7 +277,10 @@ class Cluster:
     # --- waiting for changes ---
 
     def notify(self) -> None:
-        """Report a change of this view to `on_change`, and wake the callers of `until`."""
+        """Report a change of this view to `on_change`, and wake the callers of `until`.
+
+        The change may be that this broker is registered again, in which case this first clears `lost_at`.
+        """
         if self.active:
             self.lost_at = None
         self._on_change()

@@ -188,7 +188,7 @@ def _rewrite(batch: ProducedBatch, records: bytes) -> None:
         batch.sequence,
         batch.record_count,
     )
-    batch.data = kafka_header.assemble(fields, records, offset=0, epoch=0)
+    batch.data = kafka_header.assemble(fields, records, offset=0, epoch=0)  # neither is known until it is appended
     if not batch.codec:
         batch.records = batch.data  # so that the original can be freed
 

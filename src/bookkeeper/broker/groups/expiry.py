@@ -14,7 +14,10 @@ def last_use(group: StoredGroup) -> int:
 
 
 def lower_future_times(group: StoredGroup, now_ms: int) -> None:
-    """Lower a group's times that lie in the future, because they were taken while the time was unknown."""
+    """Lower those of a group's times that lie in the future to `now_ms`, so that they do not put off its expiry.
+
+    A time can lie in the future if it was stored while the broker did not know the time on which the cluster agrees.
+    """
     group.time_ms = min(group.time_ms, now_ms)
     for partition, committed in group.offsets.items():
         if committed.time_ms > now_ms:
