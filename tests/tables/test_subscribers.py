@@ -1,8 +1,13 @@
 """A subscriber belongs to one table, and a job without one checks what compaction has removed."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from bookkeeper.spark.errors import OptionError, StreamLossError
+from bookkeeper.spark.streaming.offsets import STREAMS, Offset
+from bookkeeper.streams.dlsn import DLSN
+from bookkeeper.tables.pipeline import Pipeline
 from bookkeeper.tables.source import Source
 from tests.support.tables import query
 from tests.support.waiting import wait_until
@@ -60,3 +65,18 @@ def test_a_running_job_without_a_subscriber_stops_at_a_compacted_deletion(delta,
     with pytest.raises(StreamLossError, match="compaction may have removed"):
         delta.follow(delete_and_compact, lambda: None, mode="latest")
     assert delta.rows("n") == [(1,)]
+
+
+@pytest.mark.parametrize(("reloaded_segment", "is_loss"), [(1, True), (2, True), (3, False)])
+def test_a_table_that_moves_during_the_check_for_compaction_is_checked_again(reloaded_segment, is_loss):
+    def state_at(segment):
+        return SimpleNamespace(offset=Offset(STREAMS, {"s": DLSN(segment, 0, 0)}).to_json(), started_ms=None)
+
+    def compacted_unread(reached, _started_ms, **_options):
+        return ["s"] if reached.positions["s"] < DLSN(3, 0, 0) else []
+
+    reported = []
+    table = SimpleNamespace(state=state_at(2), load=lambda: setattr(table, "state", state_at(reloaded_segment)))
+    source = SimpleNamespace(compacted_unread=compacted_unread, report_compaction=reported.append)
+    Pipeline._check_compaction(SimpleNamespace(plan=SimpleNamespace(mode="latest")), table, source)
+    assert reported == (["s"] if is_loss else [])

@@ -39,7 +39,7 @@ from .plan import LATEST, TablePlan, TableReport, parse_fields
 from .serde.decoding import DEAD_LETTER
 from .serde.omission import Omission
 from .siblings import Siblings
-from .source import End, Source, read_options
+from .source import Batch, End, Source, read_options
 from .state import State
 from .subscribers import check_other_tables, subscriber_of, take_over
 from .table import Table
@@ -88,7 +88,7 @@ class Pipeline:
         self._bindings = _bindings(plan)
         self._open_transactions = OpenTransactions(follow=plan.follow)
         self._end: End | None = None
-        """Where a job that runs once stops."""
+        """The source's end at the start of this run. A job that runs once stops there."""
         self._opened: _Opened | None = None
         self._connections = ExitStack()
         self._has_opened = False
@@ -105,8 +105,11 @@ class Pipeline:
     def attempt(self) -> Iterator[None]:
         """After an error in the block, close the pipeline, and raise an error whose class says whether to retry.
 
-        A refusal by the table's store or catalog counts as transient once this run has opened the table, and one by
-        the schema registry once it has stored a record. Until then, the job's settings are the likely cause.
+        If a service refuses a request, the job's settings are the likely cause, and a retry is useless. But a refusal
+        counts as transient once that service has accepted the settings in this run:
+
+        - the table's store or catalog, once the table was opened;
+        - the schema registry, once a record was stored.
         """
         try:
             yield
@@ -119,7 +122,7 @@ class Pipeline:
             raise error from raised
 
     def _open(self, connected: Connected[Namespace]) -> _Opened:
-        """Open and check the tables and the source, discard what failed attempts have left, and return them all."""
+        """Open the tables, check that this job may write them, prepare them for a run, and open the source."""
         plan = self.plan
         table = self._open_table(plan.table, _job(plan), self._values)
         dead_letters = None
@@ -129,23 +132,18 @@ class Pipeline:
             dead_letters = self._open_table(plan.dead_letters, job, DEAD_LETTER)
             cleaners[dead_letters] = Cleaner(dead_letters)
         writer = BatchWriter(plan, self._declared, table, dead_letters, self._siblings)
-        if self._end is None:
-            # Only a job that runs once stops at this end, so only it waits until all acknowledged records are visible.
-            # But every job needs the call: it lists the source's streams, and raises for a missing source before a
-            # table is created.
-            self._end = Source(connected, self._reads).end(acknowledged=not plan.follow)
-        streams = list(self._end.positions)
+        streams = self._find_streams(connected)  # raises for a missing source, before a table is created
 
         for written_table in cleaners:  # the main table, and that of the dead letters
-            written_table.load()
+            written_table.load()  # creates it if necessary
             written_table.check_commits()  # raises if another writer has overwritten an earlier commit
             written_table.check_folder()  # raises if a new table would share its folder with another
         if table.is_new:
-            self._compare_with_others(connected, table, stream=min(streams))  # any one stream of the source will do
-        writer.decoding()  # raises if the options do not fit the table, before anything changes
+            self._adopt_omissions(connected, table, stream=min(streams))  # any one stream of the source will do
+        writer.decoding()  # called only to raise if the options do not fit the table
 
         for written_table, cleaner in cleaners.items():
-            cleaner.discard_attempts(plan.history)
+            cleaner.discard_attempts(plan.history)  # deletes the files that failed attempts have left
             written_table.configure()  # applies the options that differ from those of the last run
         self._share(table)
         chosen_by_user = self._reads.source_id
@@ -154,12 +152,25 @@ class Pipeline:
         if plan.mode == LATEST:
             self._audit_keys(table)
 
-        end = None if plan.follow else self._end
-        aligned = plan.debezium and plan.mode == LATEST  # a batch then ends at the same time in all partitions
-        source = Source(connected, self._reads, subscriber, end, aligned=aligned, parallelism=self._run.parallelism)
+        source = self._open_source(connected, subscriber)
         self._has_opened = True
         self._commits_checked_at = time.monotonic()
         return _Opened(table, writer, source, cleaners)
+
+    def _find_streams(self, connected: Connected[Namespace]) -> list[str]:
+        """Return the streams that the source had at the start of this run. The first call finds them, and `_end`."""
+        if self._end is None:
+            # A job that runs once stops at this end, so it waits until all acknowledged records are visible.
+            self._end = Source(connected, self._reads).end(acknowledged=not self.plan.follow)
+        return list(self._end.positions)
+
+    def _open_source(self, connected: Connected[Namespace], subscriber: str) -> Source:
+        """Return the source from which batches are read. For a job that runs once, it stops at `_end`."""
+        plan = self.plan
+        end = None if plan.follow else self._end
+        # An aligned batch ends at the same time in all partitions, so that few changes of a backlog arrive late.
+        aligned = plan.debezium and plan.mode == LATEST
+        return Source(connected, self._reads, subscriber, end, aligned=aligned, parallelism=self._run.parallelism)
 
     def _open_table(self, name: str, job: dict[str, object], columns: DataType) -> Table:
         """Return a table, not yet loaded, that `close` closes. `job` has the settings that it must be created with."""
@@ -179,7 +190,7 @@ class Pipeline:
         if self._siblings is not None:
             self._siblings.update(self.plan.source, table.state)
 
-    def _compare_with_others(self, connected: Connected[Namespace], table: Table, stream: str) -> None:
+    def _adopt_omissions(self, connected: Connected[Namespace], table: Table, stream: str) -> None:
         """Keep a new table from storing fields that related tables omit.
 
         The table inherits the omissions of the pattern's other tables. Raises `OptionError` if another table of the
@@ -210,19 +221,20 @@ class Pipeline:
         The evidence is a subscriber that is missing or ahead of the table. So call this before `Source.release`, which
         overwrites the subscriber's position.
         """
-        stored = table.state.offset
-        if stored is None:
-            return  # the table has read nothing yet
         only_deletions = self.plan.mode == LATEST  # such a table does not need values that later ones have replaced
-        streams = source.compacted_unread(
-            Offset.from_json(stored), table.state.started_ms, only_deletions=only_deletions
-        )
-        if not streams:
-            return
-        # The subscriber is also ahead if another run has advanced the table since it was loaded. That is no loss.
-        table.load()
-        if table.state.offset == stored:
-            source.report_compaction(streams[0])  # raises, unless the user has allowed losses
+        while table.state.offset is not None:  # None if the table has read nothing yet
+            checked_offset = table.state.offset
+            suspect_streams = source.compacted_unread(
+                Offset.from_json(checked_offset), table.state.started_ms, only_deletions=only_deletions
+            )
+            if not suspect_streams:
+                return
+            # The subscriber is also ahead if another run has advanced the table since it was loaded, which is no loss.
+            # So load it again. If it has moved, check its new offset too, because a rollback moves it backwards.
+            table.load()
+            if table.state.offset == checked_offset:
+                source.report_compaction(suspect_streams[0])  # raises, or only logs if the user has allowed losses
+                return
 
     def _loaded(self, connected: Connected[Namespace]) -> _Opened:
         """Return the open tables and source, with the main table at its latest version.
@@ -249,9 +261,7 @@ class Pipeline:
         """
         table, writer, source, _ = self._loaded(connected)
         self._check_compaction(table, source)
-        table.configure()  # normally does nothing, because `_open` has applied the options
-        writer.forget_dead_letters()  # drops the previous batch's staged dead letters, once they are in their table
-        has_more_work = writer.finish()  # the upkeep that follows a commit, which a crash may have interrupted
+        has_more_work = _finish_previous_batch(table, writer)
 
         polled_at = time.time()
         stored = table.state.offset
@@ -260,22 +270,33 @@ class Pipeline:
         batch = source.next_batch(reached)
         self._subscriber_is_behind = batch is not None
         if batch is None:
-            assert self._end is not None
-            # The time up to which the table has all of the source's records.
-            complete_as_of = polled_at if self.plan.follow else self._end.time
-            # Notes are files that name recently changed keys. Batches expire them, so an idle table must do so here.
-            forget_notes(table, complete_as_of)
+            self._expire_notes(table, polled_at)
         else:
-            batch_start = reached.start_for(batch.end)  # `reached`, with the starts of any new partitions
-            source.release(batch_start)  # subscribes to those partitions before they are read
-            self._report_progress(table, lag=source.lag(reached))
-            self._count(writer.store(source, batch, self.report.subscriber))
+            self._store_batch(table, writer, source, batch, reached)
             reached = batch.end
+            upkeep_remains = writer.finish()
             was_cut_short = batch.complete_as_of is None  # it does not reach the end of the source
-            has_more_work = writer.finish() or was_cut_short
+            has_more_work = upkeep_remains or was_cut_short
 
         self._report_step(table, source, reached, has_more_work=has_more_work)
         return has_more_work
+
+    def _store_batch(self, table: Table, writer: BatchWriter, source: Source, batch: Batch, reached: Offset) -> None:
+        """Read the batch that follows the offset `reached`, commit it to the table, and add it to the report."""
+        # The batch may include new partitions. Give the subscriber a position at their starts, so that retention keeps
+        # their records while they are read. Its other positions stay at `reached`.
+        source.release(reached.start_for(batch.end))
+        self._report_progress(table, lag=source.lag(reached))
+        self._count(writer.store(source, batch, self.report.subscriber))
+
+    def _expire_notes(self, table: Table, polled_at: float) -> None:
+        """Drop an idle table's old notes, the files that name recently changed keys. Otherwise its batches do that.
+
+        `polled_at` is when the source was found to have no new records.
+        """
+        assert self._end is not None
+        complete_as_of = polled_at if self.plan.follow else self._end.time  # the table has all records up to this time
+        forget_notes(table, complete_as_of)
 
     def _report_step(self, table: Table, source: Source, reached: Offset, *, has_more_work: bool) -> None:
         """Update the report and the pattern's other tables after a successful step, which has ended at `reached`."""
@@ -324,6 +345,13 @@ class Pipeline:
             is_main_table = table is self._opened.table  # the report does not cover that of the dead letters
             if has_cleaned and is_main_table:
                 self.report = replace(self.report, erasure_delays=cleaner.delays)
+
+
+def _finish_previous_batch(table: Table, writer: BatchWriter) -> bool:
+    """Do what the previous batch has left to this step, or a crash has interrupted. Return whether some remains."""
+    table.configure()  # normally does nothing, because `_open` has applied the options
+    writer.forget_dead_letters()  # drops the staged dead letters, once they are in their table
+    return writer.finish()  # the upkeep that follows a commit, such as merging small files
 
 
 def stored_state(plan: TablePlan, run: RunTasks) -> State | None:
