@@ -130,7 +130,7 @@ class PartitionLog:
         self._refreshed: Sequence[SegmentMetadata] | None = None
         """What `refresh` has listed since the watch's last result: empty if it failed, None if it has not run."""
         self._ends: Sequence[SegmentMetadata] = ()
-        """The latest result of `History.ends`. Empty once a completed segment may have changed since."""
+        """The oldest and newest segments, as last loaded from the store. Empty if they may be out of date."""
         self._first: SegmentMetadata | None = None
         """The segment that `start` was computed from."""
         self._start_is_exact = True
@@ -204,16 +204,15 @@ class PartitionLog:
                     await self._apply_watched(watched)
 
     async def _apply_watched(self, watched: Sequence[SegmentMetadata]) -> None:
-        """Apply a list from the watch. It may be older than one that `refresh` has read in the meantime."""
+        """Apply a list from the watch, which may be older than one that `refresh` has read in the meantime."""
         self._list_version += 1
         refreshed = self._refreshed
         if refreshed is None or only_appended(refreshed, watched):
             await self._update(watched)  # no `refresh` has run, or the watch's list continues its result
-        else:
-            # Two empty lists prove nothing, because a failed `refresh` also leaves an empty one.
-            is_already_applied = bool(watched) and is_same_list(watched, refreshed)
-            if not is_already_applied:
-                await self._update()  # either list may be the newer one, so ask the store
+        elif not watched:
+            await self._update()  # ask the store: a failed `refresh` also leaves an empty list, so a match is no proof
+        elif not is_same_list(watched, refreshed):
+            await self._update()  # either list may be the newer one, so ask the store
         self._refreshed = None
 
     async def refresh(self, recovered: Sequence[SegmentMetadata] = ()) -> None:
@@ -258,14 +257,27 @@ class PartitionLog:
             self.lost_records = True
             self._on_change()
 
+        await self._prepare_for(segments)
+        await self._switch_to(segments, listed, ends)
+        has_changed = self.start != old_start or segments[-2:] != old_newest
+        if has_changed or not was_loaded:
+            self._on_change()
+
+    async def _prepare_for(self, segments: Sequence[SegmentMetadata]) -> None:
+        """Load what reads of a new segment list need: the leader epoch, the log start offset and `keyed`."""
         await self._catch_up_with_epoch(segments)
         await self._update_start(segments)
-        native_segment = _open_native_segment(segments)
+        # `keyed` is otherwise loaded by the next read. If the log is in use, load it now, so that consumers continue
+        # if the metadata store fails later.
+        has_native_writer = _open_native_segment(segments) is not None
         has_loaded_codec = self._codec_read_at != _NEVER_READ
-        if native_segment is not None or has_loaded_codec:
-            # Each read needs `keyed`. Load it now, so that consumers continue if the metadata store fails later.
+        if has_native_writer or has_loaded_codec:
             await self._load_codec(segments)
 
+    async def _switch_to(
+        self, segments: list[SegmentMetadata], listed: Sequence[SegmentMetadata], ends: Sequence[SegmentMetadata]
+    ) -> None:
+        """Store new values of `segments`, `ledger_segments` (`listed`) and `_ends`, and follow the log from there."""
         self._set_segments(segments, listed)
         self._ends = ends
         if self.loaded and self.transactional:
@@ -273,19 +285,17 @@ class PartitionLog:
             # so that no fetch takes those records for stable ones.
             self._on_change()
         self._watch_truncation()
-        await self._tail(native_segment)
+        await self._tail(_open_native_segment(segments))
         self.loaded = True
-        has_changed = self.start != old_start or segments[-2:] != old_newest
-        if has_changed or not was_loaded:
-            self._on_change()
 
     async def _with_oldest_segments(
         self, listed: Sequence[SegmentMetadata], may_reuse_oldest: bool
     ) -> tuple[Sequence[SegmentMetadata], Sequence[SegmentMetadata]]:
         """Add the stream's oldest segments to a listing of its newest ones.
 
-        The oldest come from `_ends` if `may_reuse_oldest` is set and `_ends` is recent enough, else from the store.
-        Returns two lists: the joined one, and the one that the caller stores in `_ends` if its update succeeds.
+        The oldest are loaded from the store, unless `may_reuse_oldest` is set and the cached `_ends` is recent enough.
+
+        Returns `(joined, ends)`. `ends` is the next value of `_ends`, which the caller sets if its update succeeds.
         """
         known_ends = self._ends
         self._ends = ()  # if this update fails, the next one must not reuse a list that may be out of date
@@ -297,7 +307,10 @@ class PartitionLog:
         return ends, ends
 
     async def _catch_up_with_epoch(self, segments: Sequence[SegmentMetadata]) -> None:
-        """Reload the broker's leader epoch if a new segment was written in a later one."""
+        """Reload the broker's leader epoch if a new segment was written in a later one.
+
+        Otherwise `epoch_of` would cap the epoch of that segment's records at the broker's outdated one.
+        """
         newest_is_unchanged = self.loaded and segments[-1:] == self.segments[-1:]
         if newest_is_unchanged:
             return
@@ -356,16 +369,16 @@ class PartitionLog:
         self._first = first
 
     async def check_not_deleted(self, segment: SegmentMetadata, offset: int) -> None:
-        """Raise `StreamStateError` if an offset of this segment is below the log start offset.
+        """Correct the log start offset if necessary, and raise `StreamStateError` if this segment's offset is below it.
 
-        `start` may be too low, because `_update_start` could not read the partly truncated oldest segment. A read of
-        such a segment first computes `start` again, and fails if the segment is still unreadable.
+        `start` needs correcting if `_update_start` could not read the partly truncated oldest segment. It may then be
+        too low. So a call for that segment computes it again, and fails if the segment is still unreadable.
         """
         if not self._start_is_exact and segment.truncation is Truncation.PARTLY:
             start = await start_offset(self.stream.history, [segment])
             self.start = max(self.start, start)
-            # If the caller has another version of the segment's metadata, that may be truncated at another offset.
-            self._start_is_exact = segment == self._first
+            if segment == self._first:  # another version of the segment's metadata may be truncated at another offset
+                self._start_is_exact = True
         if offset < self.start:
             raise StreamStateError(f"offset {offset} was deleted while it was being read")
 
@@ -461,15 +474,21 @@ class PartitionLog:
         if not self.segments or self.segments[-1].completed:
             return True
         open_segment = self.segments[-1]
-        newest = self.ledger_segments[-1]
-        # A restore can leave a second open segment. `segments` omits it, because its offsets are not known yet.
-        roll_is_unfinished = newest.number > open_segment.number
-        if roll_is_unfinished:
-            # `_reaches` counts from the same `sequence_id`, so this asks for one record, although that id is no offset.
-            newest_has_records = await self._reaches(newest, newest.sequence_id + 1)
-            if newest_has_records:
-                return False  # recovery will give those records their offsets, which may include `offset`
+        if await self._has_records_after(open_segment):
+            return False  # recovery will give those records their offsets, which may include `offset`
         return not await self._reaches(open_segment, offset)
+
+    async def _has_records_after(self, open_segment: SegmentMetadata) -> bool:
+        """Return whether a later segment than this open one has any record, confirmed or not.
+
+        A restore can leave such a second open segment. `segments` omits it, because its offsets are not known yet.
+        """
+        newest = self.ledger_segments[-1]
+        if newest.number <= open_segment.number:
+            return False
+        # Its `sequence_id` is no real offset, but `_reaches` counts from the same number.
+        after_first_record = newest.sequence_id + 1
+        return await self._reaches(newest, after_first_record)
 
     async def _reaches(self, segment: SegmentMetadata, offset: int) -> bool:
         """Return whether an open segment's records, confirmed or not, extend to an offset above the high watermark."""
@@ -517,8 +536,10 @@ class PartitionLog:
         return segment
 
     async def _known_segment_with(self, offset: int) -> SegmentMetadata | None:
-        """Return the segment that holds an offset, or the one before it if the offset is lost. Return None if the
-        segment list is too old to tell. Also brings `keyed` up to date."""
+        """Like `segment_with`, but return None instead of reloading a segment list that is too old to tell.
+
+        It also brings `keyed` up to date, which the caller needs in order to decode the segment's records.
+        """
         # Load the codec before choosing a segment, because an open one may be completed during the await. A new segment
         # may start then too, hence the loop.
         while self.segments and self.segments[-1].ledger_id != self._codec_read_at:
@@ -534,7 +555,7 @@ class PartitionLog:
         if not segment.completed and segment.number == self.last_entry.segment:
             return segment
         # `_load_omitted` has found no segment for an offset that is still in a gap. So the offset may be lost.
-        is_between_segments = self._omitted_at(offset) is not None
+        is_between_segments = self._index_after_gap(offset) is not None
         if is_between_segments and await self.lost_offsets_at(offset) is not None:
             return segment
         return None
@@ -553,7 +574,7 @@ class PartitionLog:
         index = bisect_right(self.segments, offset, key=_first_offset)
         return self.segments[index - 1] if index else None
 
-    def _omitted_at(self, offset: int) -> int | None:
+    def _index_after_gap(self, offset: int) -> int | None:
         """If an offset falls into a gap of `segments`, return the index of the segment after the gap, else None.
 
         The segments of a gap were either not loaded, or are lost.
@@ -572,10 +593,10 @@ class PartitionLog:
         About as many of its successors are loaded as the list already has. So the list doubles each time, and a
         consumer that reads the whole log causes few loads.
         """
-        if self._omitted_at(offset) is None:
+        if self._index_after_gap(offset) is None:
             return
         async with self._refreshing:
-            index = self._omitted_at(offset)  # the list may have changed during the wait for the lock
+            index = self._index_after_gap(offset)  # the list may have changed during the wait for the lock
             if index is None:
                 return
             older = self.segments[:index]
@@ -631,7 +652,7 @@ class PartitionLog:
         """
         await self._load_omitted(offset)
         segments: Sequence[SegmentMetadata] = self.segments
-        if self._omitted_at(offset) is not None:
+        if self._index_after_gap(offset) is not None:
             # `_load_omitted` has found no segment with the offset. The last segment before the offset may be in the
             # same gap of `self.segments`, so take the whole list.
             segments = await self.stream.history.segments()
@@ -676,7 +697,7 @@ class PartitionLog:
         have been deleted with its segment, as opposed to never written.
         """
         segments = self.ledger_segments
-        if not _has_broker_segment(segments):  # the older ones, which a long list omits, may include one
+        if not _has_broker_segment(segments):  # a broker may have written an older segment, which a long list omits
             segments = await self.all_ledger_segments()
         snapshot = await self.stream.producers.load(segments, now_ms)
         if snapshot is not None:
@@ -684,11 +705,16 @@ class PartitionLog:
         if _has_broker_segment(segments):
             log.info("%s: the producer state was deleted with its segment", self.name)
             return None, True
+        # No broker has written any remaining segment, but one may have written a segment that retention has deleted.
         has_deleted_segments = bool(segments) and segments[0].number > 1  # numbers start at 1
         return None, has_deleted_segments
 
     async def all_ledger_segments(self) -> Sequence[SegmentMetadata]:
-        """Return the stream's whole list: `ledger_segments`, after any older ones that it omits, from the store."""
+        """Return the stream's whole segment list, oldest first.
+
+        Of a long list, `ledger_segments` has only the newest segments. The older ones are then read from the store. The
+        newest still come from `ledger_segments`, so that the result is not ahead of what this log has seen.
+        """
         newest = self.ledger_segments
         if not omits_older(newest):
             return newest
@@ -781,9 +807,9 @@ def _followed_by(older: list[SegmentMetadata], newest: Sequence[SegmentMetadata]
 def _continued(earlier: Sequence[SegmentMetadata], newest: Sequence[SegmentMetadata]) -> Sequence[SegmentMetadata]:
     """Return the completed segments of an earlier list, followed by the later ones of `newest`.
 
-    An empty result means that the earlier list cannot be used, and the caller must load both ends from the store. That
-    is also so once more than one segment has started since. Reloading then keeps the joined list short, and reveals
-    any truncation of offloaded segments, which a listing of the newest ones does not show.
+    The result is empty if either list is, or if more than one segment has started since the earlier one. The caller
+    then loads both ends from the store. Doing that regularly keeps the joined list short, and reveals any truncation
+    of offloaded segments, which a listing of the newest ones does not show.
     """
     if not earlier or not newest:
         return []

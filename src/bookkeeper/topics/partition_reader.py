@@ -228,10 +228,11 @@ class PartitionReader:
         An open segment is readable up to the high watermark, which can be ahead of its ledger's last add confirmed.
         """
         log = self._log
-        # If the newest record is in another segment by now, the writer has left this one since it was looked up.
+        # `log.last_entry` is the entry with the log's newest record. If that is in another segment by now, the writer
+        # has left this one since it was looked up.
         has_rolled = not segment.completed and segment.number != log.last_entry.segment
         if has_rolled:
-            segment = replace(segment, completed=True)  # `last_entry` no longer gives its end, so ask its ledger
+            segment = replace(segment, completed=True)  # a local copy, so that its end is taken from its ledger below
         if segment.completed:
             end = known_end(await log.open_ledger(segment), segment)
         else:
@@ -249,6 +250,7 @@ class PartitionReader:
         """Return the id of the entry that holds an offset, or else the next record that compaction has kept."""
         segment = ledger.segment
         is_compacted = segment.survivors is not None
+        # The cursor knows the different layout of a compacted segment, and needs no read for a segment's first offset.
         if is_compacted or offset == segment.sequence_id:
             return await cursor.entry_with(offset)
         # Search by interpolation in the ledger that the log has open. The cursor would open it again, which is slower.

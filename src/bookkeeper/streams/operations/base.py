@@ -76,7 +76,7 @@ class StreamsBase:
     async def _stream(self, name: str) -> Stream:
         return await Stream.load(self.context, name)
 
-    async def _to_open(self, name: str) -> Stream:
+    async def _stream_with_advice(self, name: str) -> Stream:
         """Load a stream. If it does not exist, the error also says whether a topic of that name may be meant."""
         try:
             return await self._stream(name)

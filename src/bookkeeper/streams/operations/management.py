@@ -118,12 +118,16 @@ class Management(StreamsBase):
                 name, incarnation=None, lock_timeout=lock_timeout, ignore_topic=ignore_topic, files=files
             )
         except StreamNotFoundError:
-            # An interrupted call may have deleted the stream, but not yet its ledgers. `Receipts` also tracks such
-            # ledgers. Its policy only sets the replication of new receipts, so an empty one will do here.
-            receipts = self.context.receipts(StreamPolicy())
-            await receipts.delete_released()
+            await self._finish_interrupted_deletions()
             if not missing_ok:
                 raise
+
+    async def _finish_interrupted_deletions(self) -> None:
+        """Delete the ledgers that are left because a call of `delete` was interrupted after removing their stream."""
+        # The records that track such ledgers are kept among those of receipts. No receipt is stored here, so the
+        # policy, which sets the replication of new ones, does not matter.
+        receipts = self.context.receipts(StreamPolicy())
+        await receipts.delete_released()
 
     async def _delete(
         self,
@@ -175,8 +179,8 @@ class Management(StreamsBase):
             await follow_rename(context, source, target)  # the sinks that publish to it must also list its new name
 
         if not ignore_topic:
-            await self._guards.check_removal(old)
-            await self._guards.check_name(new)
+            await self._guards.check_removal(old)  # raises for a topic's partition
+            await self._guards.check_name(new)  # raises for a topic's name
         await rename_stream(self.context, old, new, lock_timeout, prepare)
 
     async def info(self, name: str) -> StreamInfo:
@@ -198,7 +202,9 @@ class Management(StreamsBase):
 
     async def watch(self) -> AsyncGenerator[frozenset[str], None]:
         """Yield the set of top-level stream names, now and after each change. Raises `Unsupported` if federated."""
-        self.context.check_writable()  # a federation's streams are in several directories, and this watches only one
+        # This changes nothing, but needs the same check as a change: it refuses a federated namespace, whose streams
+        # are in several directories. The watch below covers only one.
+        self.context.check_writable()
         previous: frozenset[str] | None = None
         async with aclosing(watch_names(self.context.tree, self.path)) as changes:
             async for _ in changes:  # the watch's own names include directories that are no streams, so list again

@@ -26,6 +26,7 @@ from ..reading.locks import ReaderLocks
 from ..reading.reader import EARLIEST, StreamReader
 from ..reading.starts import Start, checked_position
 from ..reading.subscriptions import Subscriptions
+from ..retention.policies import StreamPolicy
 from ..subscriber_receipts import subscribers_of
 from ..writing.arguments import checked_value
 from ..writing.writer import StreamWriter
@@ -72,23 +73,25 @@ class WritersAndReaders(Management):
         current writer; `StreamNotFoundError`; `TopicExistsError` if `create` would take a topic's name.
         """
 
+        def write_policy(stored: StreamPolicy) -> WritePolicy:
+            """Return the writer's policy. The caller's `policy` takes precedence over the stream's stored one."""
+            return stored.for_writer(policy)
+
         async def attempt() -> StreamWriter:
+            """Lock the stream and open its writer. A standby repeats this after errors."""
             retry_seconds = _retry_seconds(reopen, reopen_timeout)
             if create:
                 await self.create(name, exist_ok=True, ignore_topic=ignore_topic)
             self.context.check_writable()
-            stream = await self._to_open(name)
+            stream = await self._stream_with_advice(name)
             if keyed:
                 await stream.settings.require_keyed()
             lock = await stream.writer_lock(lock_timeout)
-            # The callback turns the stream's stored `StreamPolicy` into a `WritePolicy`, in which `policy` comes first.
-            writer = await stream.open_writer(
-                lock, lambda stored: stored.for_writer(policy), reopen_timeout=retry_seconds
-            )
+            writer = await stream.open_writer(lock, write_policy, reopen_timeout=retry_seconds)
             payloads_are_values = writer.core.keyed and not encoded
             if payloads_are_values:
                 writer.core.check_payload = checked_value  # refuses a value that looks like an encoded record
-            self._guards.attach(stream, writer)  # lets the checks for topics watch this writer's records
+            self._guards.attach(stream, writer)  # on a partition, appends must then meet the topic's rules for records
             return writer
 
         return Opening(self._retry_as_standby(attempt, lock_timeout), "Namespace.open_writer")
@@ -140,8 +143,9 @@ class WritersAndReaders(Management):
         may_recover = recover_abandoned and is_writable
 
         async def attempt() -> StreamReader:
-            stream = await self._to_open(name)
-            await self._guards.note_reader(stream)  # only warns, if the reader would miss records
+            """Create the reader, take its locks and find its start. A standby repeats this after errors."""
+            stream = await self._stream_with_advice(name)
+            await self._guards.note_reader(stream)  # warns if the stream is now only one partition of a topic
             locks = ReaderLocks(subscribers_of(self.context, name), subscriber) if needs_locks else None
             reader = StreamReader(
                 stream.segments,
@@ -158,10 +162,8 @@ class WritersAndReaders(Management):
             )
             try:
                 if locks is not None:
-                    for directory in _read_lock_directories(stream.paths, subscriber, exclusive=exclusive):
-                        await locks.take(self.context.new_lock(directory), lock_timeout)
-                    # A lock regained after a lost session counts only if no restore has removed records already read.
-                    locks.validate_with(reader._check_history)
+                    directories = _read_lock_directories(stream.paths, subscriber, exclusive=exclusive)
+                    await self._lock_reader(reader, locks, directories, lock_timeout)
                 if subscriber is None:
                     await reader._resolve()  # converts the start to a position
                 else:
@@ -174,13 +176,24 @@ class WritersAndReaders(Management):
         standby_timeout = lock_timeout if needs_locks else 0  # a reader without locks never waits through an outage
         return Opening(self._retry_as_standby(attempt, standby_timeout), "Namespace.open_reader")
 
+    async def _lock_reader(
+        self, reader: StreamReader, locks: ReaderLocks, directories: Sequence[str], timeout: float | None
+    ) -> None:
+        """Take the lock in each directory for a reader, waiting up to `timeout` seconds for each."""
+        for directory in directories:
+            await locks.take(self.context.new_lock(directory), timeout)
+        # A lock regained after a lost session counts only if no restore has removed records already read.
+        locks.validate_with(reader._check_history)
+
     async def _start_subscriber(self, reader: StreamReader, name: str, subscriber: str, *, resume: bool) -> None:
-        """Find the position at which a subscriber's reader starts, and store it if the subscriber is new.
+        """Find the position at which a subscriber's reader starts, and store it for a new subscriber.
 
-        With `resume`, the caller has given no start, so the subscriber's stored position applies if it has one.
-        On entry, `reader.position` is the caller's `start`, or with `resume` its `default_start`.
+        `resume` means that the caller has given no `start`. On entry, `reader.position` is then its `default_start`,
+        and otherwise its `start`. There are three cases:
 
-        A `start` other than `EARLIEST` is not stored: only the caller's first `ack` moves the subscriber.
+        - No `start`: the stored position applies. A new subscriber starts at `default_start`, which is stored.
+        - `EARLIEST`: the reader starts at the oldest record. That is stored only if the subscriber has not started.
+        - Any other `start`: nothing is stored, so only the caller's first `ack` moves the subscriber.
         """
         subscribers = subscribers_of(self.context, name)
         start_is_left_unstored = not resume and reader.position != EARLIEST

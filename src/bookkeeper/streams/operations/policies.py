@@ -73,7 +73,7 @@ class Policies(StreamsBase):
 
     async def _policy_update(self, name: str | None, *, ignore_topic: bool, encoded: bool) -> PolicyUpdate:
         self.context.check_writable()
-        stream = None if name is None else await self._to_open(name)
+        stream = None if name is None else await self._stream_with_advice(name)
         return PolicyUpdate(self.context, self._guards, stream, ignore_topic=ignore_topic, encoded=encoded)
 
     async def codec(self, name: str) -> Codec:

@@ -43,7 +43,8 @@ class Publishing(Policies):
             run = Publisher(self.context).new_run()
         path = run_path(sink_path(self.path, sink), epoch, run)
         now = await self.context.ledgers.clock.bounds()  # the earliest and the latest that the time can be
-        await begin_run(self.context.tree, path, query, now.latest, exist_ok=is_named_by_caller)
+        first_heartbeat_ms = now.latest  # an earlier time could make the run look abandoned too soon
+        await begin_run(self.context.tree, path, query, first_heartbeat_ms, exist_ok=is_named_by_caller)
         return await self.join_staging(path)
 
     async def give_up_staging(self, sink: str, path: str) -> None:

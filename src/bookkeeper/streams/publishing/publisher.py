@@ -187,7 +187,8 @@ class Publisher:
         self._ledgers = context.ledgers
         self._runtime = context.runtime
         self._own_drafts: dict[SegmentDraft, SegmentDraft] = {}
-        """The drafts of this client's publish in parts. The stored ones equal them, but lack `max_time`."""
+        """The drafts of this client's publish in parts, each as its own key. A draft that is read back from a part
+        lacks `max_time`, but still compares equal, and so finds its original here."""
         self._ledger_labels: dict[int, LedgerLabel] = {}
         """The metadata of the ledgers that were checked, by id."""
 
@@ -237,7 +238,10 @@ class Publisher:
             raise IncorrectParameterError(f"at most {MAX_DRAFTS} segments can be published together, not {count}")
 
     async def _transact(self, function: Callable[[TreeTransaction], Awaitable[T]]) -> T:
-        """Run `function` again after each conflict until its changes are committed, and return its result."""
+        """Commit the changes that `function` adds to a transaction, and return its result.
+
+        After a conflict it runs again, up to a limit. Raises `StreamConflictError` if no attempt could commit.
+        """
         try:
             return await transact(self._tree, function)
         except RecordRefused as error:
@@ -335,11 +339,7 @@ class Publisher:
         now_ms = self._runtime.wall_ms()
         attached = await self._attach(tx, request.drafts, locked, now_ms, has_marker=sink is not None)
         if attached.were_there:
-            if sink is not None:  # `_attempt` has seen in the sink's marker that this batch is not a repetition
-                raise IncorrectParameterError("these ledgers are segments already, from another epoch")
-            # The first publisher may have died before confirming its receipt, so store and confirm another.
-            await tx.hold(self._receipt(self._label(attached.labels)))
-            return Published(already=True, streams=attached.spans)
+            return await self._acknowledge_existing(tx, attached, sink)
         if request.supersede:
             await self._supersede(tx, attached, locked, force=request.force)
 
@@ -361,18 +361,24 @@ class Publisher:
             await tx.hold(self._receipt(label, request.drafts))  # stored now, and confirmed after the commit
             return Published(already=False, streams=attached.spans)
 
-        # The publish needs parts. Those become visible one by one, so they cannot supersede atomically. They also need
-        # a marker, from which another client can finish them.
-        if request.supersede:
-            raise RecordTooLarge(
-                f"{', '.join(attached.spans)}: the old segments cannot be truncated in the publishing transaction: "
-                f"with {len(operations)} changes it is too large. Truncate and purge first, then append"
-            )
-        if sink is None or marker is None:
-            raise RecordTooLarge("too many segments for one transaction: pass a key with a sink and an epoch")
+        _check_can_split(request, attached, operation_count=len(operations))
+        assert sink is not None  # the publish has a key, and so a sink and a marker
+        assert marker is not None
         tx.discard()  # the changes above have only served to validate and measure the publish
         await self._commit_parts(tx, request.drafts, sink, marker, run, attached.labels)
         return None
+
+    async def _acknowledge_existing(self, tx: TreeTransaction, existing: _Attached, sink: _Sink | None) -> Published:
+        """Return the result of a publish whose ledgers are segments already, and make `tx` confirm it in a receipt.
+
+        That is a valid repetition only without a sink. With one, `_attempt` has seen in the marker that this batch is
+        new, so another batch has published the ledgers, and `IncorrectParameterError` is raised.
+        """
+        if sink is not None:
+            raise IncorrectParameterError("these ledgers are segments already, from another epoch")
+        # The first publisher may have died before confirming its receipt, so store and confirm another.
+        await tx.hold(self._receipt(self._label(existing.labels)))
+        return Published(already=True, streams=existing.spans)
 
     async def _attach(
         self,
@@ -422,8 +428,8 @@ class Publisher:
         stream, lock = locked
         label = await stream.settings.describe(stream.records)
         store = stream.segments.owned(lock)
-        # A staged ledger cannot be published twice, because its token is then gone. With the marker's check as well,
-        # there is no need to search the whole segment list for these ledgers.
+        # `already_there` normally searches the whole segment list for these ledgers. That is needless if the marker has
+        # ruled out a repetition, and all ledgers are staged: a second publish would then fail for lack of their tokens.
         if has_marker and all(draft.staged for draft in drafts):
             store.read_only_newest(len(drafts))
         await recover_stream(store, now_ms)  # completes any open segment, since the new ones must follow it
@@ -483,8 +489,11 @@ class Publisher:
     # --- receipts ---
 
     def _label(self, streams: list[StreamLabel], sink: _Sink | None = None, marker: Marker | None = None) -> Label:
-        """Describe a transaction for its receipt: the streams, and the sink's marker after and before it."""
-        label = Label(Kind.RECEIPT, self._namespace, streams, [])
+        """Describe a transaction for its receipt.
+
+        With a sink, the label has the `marker` that the transaction stores, and in `follows` the one that it replaces.
+        """
+        label = Label(Kind.RECEIPT, self._namespace, streams, ledgers=[])  # `_receipt` adds the ledgers
         if sink is None or marker is None:
             return label
         return replace(label, sink=sink.name, marker=encode_marker(marker).decode(), follows=sink.marker_text)
@@ -578,7 +587,7 @@ class Publisher:
         """
         parts_run = run_path(sink.path, marker.epoch, marker.run)
         await begin_run(self._tree, parts_run, marker.query, marker.time)
-        self._own_drafts = {draft: draft for draft in _flatten(drafts)}
+        self._own_drafts = {draft: draft for draft in _flatten(drafts)}  # so that `_read_part` finds the originals
         parts = self._encode_parts(drafts, parts_run, marker)
         for number, part in enumerate(parts):
             await add_part(self._tree, parts_run, number, part)
@@ -672,6 +681,17 @@ class Publisher:
         except (ValueError, TypeError) as error:
             raise StreamMetadataError(f"{path} has no drafts: {error}") from None
         return drafts
+
+
+def _check_can_split(request: _Request, attached: _Attached, *, operation_count: int) -> None:
+    """Raise `RecordTooLarge` if a publish that is too large for one transaction cannot be done in parts either."""
+    if request.supersede:  # parts become visible one by one, so they cannot replace the old records atomically
+        raise RecordTooLarge(
+            f"{', '.join(attached.spans)}: the old segments cannot be truncated in the publishing transaction: "
+            f"with {operation_count} changes it is too large. Truncate and purge first, then append"
+        )
+    if request.key is None:  # parts need a sink's marker, from which another client can finish them
+        raise RecordTooLarge("too many segments for one transaction: pass a key with a sink and an epoch")
 
 
 def _marker_in(node: Node, path: str) -> Marker | None:
