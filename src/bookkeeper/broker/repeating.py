@@ -19,7 +19,7 @@ async def repeat(what: str, step: Callable[[], Awaitable[object]], interval: flo
     """Run `step` until cancelled, `interval` seconds apart. After an error, back off. `what` names it in the log."""
     pauses = Pauses(RETRY)
     while True:
-        pause = pauses.next()  # applies unless the step succeeds
+        pause = pauses.next()  # count a failure in advance, so that unexpected errors are followed by a pause too
         with guarded(what):  # logs an unexpected error, so that the loop continues
             try:
                 await step()

@@ -38,7 +38,7 @@ def set_quota(
         float | None, typer.Option(metavar="PERCENT", help="The share of a broker's core for the client's requests.")
     ] = None,
 ) -> None:
-    """Limit a user, a client id, or a user's client id, on each broker. Its limits of other kinds stay."""
+    """Limit a user, a client id, or a user's client id, on each broker. Limits that you omit stay as they are."""
 
     async def work(namespace: Namespace, _: Runtime) -> None:
         with failing_on(InvalidQuotaError):
@@ -50,7 +50,7 @@ def set_quota(
                 request_percentage=request_percentage,
             )
 
-    at.run(work, create=True)
+    at.run(work, create=True)  # creates the namespace if it is missing
     print_notice(f"stored the quota in {at.target()}")
 
 

@@ -38,23 +38,25 @@ async def restore_quotas(
 def _changes_since_backup(labels: Sequence[Label], baseline: Baseline, path: str) -> dict[QuotaKey, float | None]:
     """Return the latest limit of each quota that was changed after the backup, or None for a deleted one.
 
-    `path` is that of the record that stores the quotas.
+    `path` is that of the record that stores the quotas. A label's `decision` is the change that its receipt describes.
     """
     receipts = [(label.ledger_id, label.decision) for label in labels if label.decision and label.decision.quotas]
     receipts.sort(key=_order_of_change)
     changes: dict[QuotaKey, float | None] = {}
     for ledger_id, decision in receipts:
-        if baseline.lacks(ledger_id, path, decision.stamp):
+        is_after_backup = baseline.lacks(ledger_id, path, decision.stamp)
+        if is_after_backup:
             for user, client_id, kind, limit in decision.quotas:
-                changes[QuotaKey(user, client_id, kind)] = limit
+                changes[QuotaKey(user, client_id, kind)] = limit  # replaces the limit from an older receipt
     return changes
 
 
 def _order_of_change(receipt: tuple[int, Decision]) -> tuple[int, int]:
     """Return the key that sorts receipts oldest first.
 
-    A `stamp` is the record's write id, which starts again after a restore. Each restore also begins a higher block of
-    ledger ids, so the block is compared first.
+    A decision's `stamp` is a write id of the record that stores the quotas, and so rises with each change. Write ids
+    start again after a restore. But each restore also begins a higher block of ledger ids, so the block of the
+    receipt's ledger is compared first.
     """
     ledger_id, decision = receipt
     return block_of(ledger_id), decision.stamp

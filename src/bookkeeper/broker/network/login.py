@@ -29,7 +29,8 @@ class Login:
     def without_sasl(self, transport: asyncio.BaseTransport) -> None:
         """Take the user from the client's TLS certificate. Raises `ValueError` if no rule maps its subject.
 
-        The user is ANONYMOUS without a certificate, or if there are neither ACLs nor super users.
+        The user is ANONYMOUS without a certificate. It is also ANONYMOUS if there are neither ACLs nor super users,
+        because then no permission depends on the name.
         """
         authorizer = self._service.authorizer
         certificate = None

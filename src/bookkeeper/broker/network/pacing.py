@@ -47,7 +47,10 @@ async def paced(call: Callable[[T], R], items: Iterable[T]) -> list[R]:
 
 
 async def run_paced(steps: Iterable[None]) -> None:
-    """Exhaust a generator, periodically yielding to the event loop."""
+    """Run a generator that does long work, such as decoding a request, and yields wherever it may be paused.
+
+    The work pauses at every `ELEMENTS_PER_ITERATION`-th yield, to let the event loop and other clients run.
+    """
     for count, _ in enumerate(steps, 1):
         if count % ELEMENTS_PER_ITERATION == 0:
             await asyncio.sleep(0)

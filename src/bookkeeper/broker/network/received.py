@@ -22,7 +22,10 @@ class ReceivedBytes:
         self.size += len(chunk)
 
     def peek(self, size: int) -> bytes:
-        """Return one buffer that holds the next `size` bytes. Read `start` afterwards, because this may change it."""
+        """Return a buffer in which the next `size` bytes begin at index `start`. That many must have been received.
+
+        Read `start` after the call, because joining chunks changes it.
+        """
         first = self._chunks[0]
         if len(first) - self.start >= size:
             return first
@@ -32,7 +35,7 @@ class ReceivedBytes:
         return joined
 
     def consume(self, size: int) -> None:
-        """Drop the bytes that `peek` has just returned."""
+        """Drop the next `size` bytes. Call `peek(size)` first, which puts them all into the first chunk."""
         self.start += size
         self.size -= size
         if self.start == len(self._chunks[0]):

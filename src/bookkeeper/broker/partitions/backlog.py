@@ -86,10 +86,11 @@ class BatchCollector:
     def _new_builder(self) -> RecordsBuilder:
         """Return an empty builder for the batch that starts at `_base_offset`. It reuses the buffer of the last one."""
         self._builder_is_stale = False
-        position = self._position_of(self._base_offset)
-        is_compacted = self._segment.survivors is not None
+        first_position = self._position_of(self._base_offset)
+        min_txid = self._segment.first_txid  # the builder raises any lower transaction id to this one
+        may_have_gaps = self._segment.survivors is not None  # only compaction leaves positions without a record
         return RecordsBuilder(
-            self._keyed, position, self._segment.first_txid, is_compacted, self._buffer, self._hidden_positions
+            self._keyed, first_position, min_txid, may_have_gaps, self._buffer, self._hidden_positions
         )
 
     @property
@@ -119,19 +120,23 @@ class BatchCollector:
                 self._add_entry(entry)
             except ValueError as error:
                 where = f"segment {self._segment.number}, entry {entry.entry_id}"
-                raise CorruptEntryError(f"{where}: {error}; run `bookkeeper stream verify`", 0) from None
+                raise CorruptEntryError(f"{where}: {error}; run `bookkeeper stream verify`", offset=0) from None
             if self.full:
                 return count
         for count, records in enumerate(read.offloaded):
             self._add_decoded(records)
             if self.full:
                 return count
-        if read.skip_to is not None:
+        if read.skip_to is not None:  # records are missing after these entries, and the log continues there
             self._skip_to(read.skip_to)
         return read.entry_count
 
     def _add_entry(self, entry: EntrySpan) -> None:
-        """Collect the records of one ledger entry, in the cheapest way that its format allows."""
+        """Collect the records of one ledger entry, in the cheapest way that its format allows.
+
+        A producer's batch is served as it is, if possible. Otherwise the entry is unwrapped, and its encoded records go
+        to the builder. Only the two rare formats at the end must be decoded first.
+        """
         segment = self._segment
         data = memoryview(entry.frame)[entry.start : entry.end]
         is_producer_batch = segment.holds_batches and holds_batch(data)
@@ -174,9 +179,10 @@ class BatchCollector:
             self._add_encoded(encoded, 0, len(encoded), codec)
 
     def _add_whole(self, entry: memoryview) -> bool:
-        """Try to serve a producer's batch as it is stored. Return False if the caller must rebuild it from its records.
+        """Try to serve a producer's batch as it is stored, and return whether that has dealt with the entry.
 
-        True means that the entry needs nothing more: the batch was added, or it was left out and `full` is set.
+        - False: the consumer cannot take the batch as it is, so the caller must rebuild it from its records.
+        - True: the batch was added. Or it must wait for a later read, and `full` is set.
         """
         stored = open_unconverted(entry)
         batch_start, records_before, record_count = locate(stored)
@@ -195,15 +201,14 @@ class BatchCollector:
         if not is_wanted_whole:
             return False
 
-        collected = self.size
-        fits = collected + len(batch) <= self._options.max_bytes
         if first_offset >= self._stop:
             self.full = True
             return True
-        has_no_records_yet = self._is_first and not collected
-        if not fits and has_no_records_yet:
-            return False  # the consumer needs some records, and rebuilding cuts the batch to the limit
-        if not fits:
+        collected = self.size
+        if collected + len(batch) > self._options.max_bytes:
+            has_no_records_yet = self._is_first and not collected
+            if has_no_records_yet:
+                return False  # the consumer needs some records, and rebuilding cuts the batch to the limit
             self.full = True
             return True
 
@@ -224,25 +229,29 @@ class BatchCollector:
             self._add_encoded(encoded, 0, len(encoded))
 
     def _add_encoded(self, buffer: bytes, start: int, end: int, codec: int = 0) -> None:
-        """Add an entry's records, `buffer[start:end]`, if they fit. Only the first entry may be added in part."""
+        """Add an entry's records, `buffer[start:end]`, to the current batch. Set `full` if any are left out.
+
+        An entry that does not fit is left out whole, unless it is the first: that one is cut to the size limit.
+        `codec` is the compression that their producer used, or 0 for none.
+        """
         if self._builder_is_stale:
             self._builder = self._new_builder()
         builder = self._builder
         options = self._options
-        room = options.max_bytes - self._finished_bytes - HEADER_SIZE
-        fits = builder.size + end - start <= room
         if self.offset >= self._stop:
             self.full = True
             return
-        if not fits and self.size:  # with nothing collected yet, a part of the entry is added instead
+        batch_limit = options.max_bytes - self._finished_bytes - HEADER_SIZE  # for all records of the current batch
+        fits = builder.size + end - start <= batch_limit
+        if not fits and self.size > 0:
             self.full = True
             return
 
-        added_all = builder.add(buffer, start, end, room)
+        added_all = builder.add(buffer, start, end, batch_limit)
         self.full = not added_all
-        knows_codec = options.zstd or codec != ZSTD
-        if codec and knows_codec:
-            self._codec = codec
+        consumer_knows_codec = options.zstd or codec != ZSTD
+        if codec and consumer_knows_codec:
+            self._codec = codec  # `finish` compresses the batch with it
         if options.append_time or builder.size >= BATCH_BYTES:  # a batch has only one append time
             self.finish()
 
@@ -253,7 +262,11 @@ class BatchCollector:
         self._builder = self._new_builder()
 
     def finish(self) -> list[bytes]:
-        """End the current batch, and return all batches."""
+        """End the current batch, so that further records start a new one. Return all batches so far.
+
+        The builder has `count` records, and has passed `span` offsets, including those of missing or hidden records.
+        Its `record_span` counts the offsets only up to its last record.
+        """
         builder = self._builder
         if builder.count:
             batch = build_batch(
@@ -262,7 +275,7 @@ class BatchCollector:
             self._finished.append(batch)
             self._finished_bytes += HEADER_SIZE + builder.size
             self.records_end = self._base_offset + builder.record_span
-        if builder.span:  # the offsets that it has passed, which may all be missing or hidden ones
+        if builder.span:  # the next batch starts after these offsets, even if none of them had a record
             self._base_offset = self.offset
             self._codec = 0
             self._builder = self._new_builder()

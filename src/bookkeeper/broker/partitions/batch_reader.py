@@ -63,6 +63,9 @@ class BatchReader:
     async def read(self, offset: int, options: ReadOptions) -> Batches:
         """Read from `offset`, which must be below the high watermark. Raises the errors of a stream reader.
 
+        Takes steps until the log ends, or until there are batches and a further step is not worth it. A step is limited
+        by its size before compression, so one step may leave much of the response empty.
+
         The result exceeds the size limit only if it is a single record. Without `options.markers`, it is empty if no
         record follows `offset`; see `cover_gap`.
         """
@@ -81,6 +84,7 @@ class BatchReader:
                 break  # return what was found; the next read starts here, and meets the error if it persists
             if found and step.batches and step.size > room:
                 break  # the step's batches compressed less than expected, so drop them
+
             found += step.batches
             room -= step.size
             offset = step.next_offset
@@ -90,6 +94,7 @@ class BatchReader:
             is_at_end = offset >= readable_end
             if is_at_end:
                 break
+
             # Size the next step to fill the room once compressed. Less than half of a full step counts as no room.
             step_bytes = min(int(room * _expected_compression(step)), options.max_bytes)
             has_room_and_time = step_bytes >= options.max_bytes // 2 and self._now() < deadline
@@ -103,8 +108,11 @@ class BatchReader:
         return Batches(_covering(found, offset), offset)
 
     async def _step(self, offset: int, options: ReadOptions, *, is_first: bool) -> _Step:
-        """Read entries from an offset on, and convert those that fit. `is_first`: no earlier step has found a batch."""
-        stored_bytes = int(options.max_bytes * self._stored_share)
+        """Read entries from an offset on, convert those that fit, and start reading ahead for the next step.
+
+        `is_first` says that no earlier step has found a batch.
+        """
+        stored_bytes = int(options.max_bytes * self._stored_share)  # about `max_bytes` once they are decompressed
         read = await self._reader.read(offset, stored_bytes, options.stable)
         used_entries = 0
         next_offset = offset
@@ -116,7 +124,7 @@ class BatchReader:
         finally:  # the reader keeps the unused entries for the read that continues at `next_offset`
             await self._reader.finish(read, used_entries=used_entries, next_offset=next_offset)
 
-        if read.entry_count:
+        if read.entry_count:  # a read that only skips a gap shows no compression ratio
             self._stored_share = collector.stored_share
 
         # Read ahead for a consumer that reads sequentially, if it will want the segment's next entries.
@@ -146,7 +154,7 @@ class BatchReader:
         if has_room_and_time and step.has_read_ahead and not step.is_full:
             return True  # the next entries are on their way already
 
-        # Otherwise continue only if a completed segment starts exactly where the step has ended.
+        # A step ends with its segment. Go on if a completed one follows, so that short segments share a response.
         next_segment = await self._log.completed_segment_at(step.next_offset)
         if next_segment is None:
             return False
@@ -156,12 +164,14 @@ class BatchReader:
         """Add a commit marker at the last of the missing offsets that end the log.
 
         librdkafka and KafkaJS move their position only for a record, so they would otherwise never reach the end.
+        The offsets from `records_end` up to `log_end` have no records, and `room` is the bytes left in the response.
         """
         marker_offset = log_end - 1
         marker = control_batch(marker_offset, await self._log.epoch_at(marker_offset))
         if batches and len(marker) > room:  # the next read returns the marker
             return Batches(_covering(batches, records_end), records_end)
-        return Batches([*_covering(batches, marker_offset), marker], log_end)
+        up_to_marker = _covering(batches, marker_offset)  # the last batch takes the other missing offsets
+        return Batches([*up_to_marker, marker], log_end)
 
     async def cover_gap(self, offset: int, end: int) -> bytes:
         """Return a batch that moves a consumer from `offset` to `end`, over the missing records that end the log.

@@ -21,14 +21,7 @@ async def delete_records(partition: Partition, requested: int) -> int:
     """Delete the records before an offset, but none of an open transaction. Return the new log start offset."""
     if partition.topic.compacted:
         raise KafkaError(Code.POLICY_VIOLATION, "records cannot be deleted from a compacted topic")
-    end = await high_watermark(partition)
-    if requested == HIGH_WATERMARK:
-        requested = end
-    if not 0 <= requested <= end:
-        raise KafkaError(Code.OFFSET_OUT_OF_RANGE)
-    await partition.stable.update()  # so that transactions that ended before this request count as ended
-    offset = min(requested, partition.stable.offset)
-
+    offset = await _deletion_end(partition, requested)
     partition_log = partition.log
     truncation = partition_log.stream.truncation()
     await partition_log.refresh()
@@ -49,6 +42,20 @@ async def delete_records(partition: Partition, requested: int) -> int:
         await partition_log.refresh()
         _log_space_in_use(partition_log)
     return partition_log.start
+
+
+async def _deletion_end(partition: Partition, requested: int) -> int:
+    """Return the offset before which to delete: the requested one, or the last stable offset if that is lower.
+
+    Raises `KafkaError` if the requested offset is negative or past the end, apart from `HIGH_WATERMARK`.
+    """
+    end = await high_watermark(partition)
+    if requested == HIGH_WATERMARK:
+        requested = end
+    if not 0 <= requested <= end:
+        raise KafkaError(Code.OFFSET_OUT_OF_RANGE)
+    await partition.stable.update()  # so that transactions that ended before this request count as ended
+    return min(requested, partition.stable.offset)
 
 
 async def _complete_segment_with(partition: Partition, offset: int) -> None:

@@ -40,9 +40,13 @@ async def is_out_of_range(partition: Partition, offset: int) -> bool:
 
 
 async def highest_position(partition: Partition) -> int:
-    """Return an offset that no consumer has passed. Consumers go back to it after a change of leader."""
-    await high_watermark(partition)  # brings the log up to date
-    if partition.appender is None:  # an earlier leader may have served records beyond the last add confirmed
+    """Return an offset that no consumer has passed. Consumers go back to it after a change of leader.
+
+    That is the high watermark if this broker has the writer. Otherwise it also counts the records beyond the last add
+    confirmed, which an earlier leader may have served.
+    """
+    await high_watermark(partition)  # called only to bring `partition.log` up to date
+    if partition.appender is None:
         return await partition.log.end_with_unconfirmed_records()
     await partition.appender.writer.confirm_ownership()  # or another leader may have appended records
     return partition.log.end
@@ -78,8 +82,9 @@ async def _make_records_searchable(partition: Partition) -> int:
 async def stored_size(partition: Partition) -> int:
     """Return the partition's bytes before replication. An open segment counts only if this broker is writing it."""
     await partition.ready()
-    # The number and size of the segment that this broker writes. Both are 0 until it has stored a batch.
-    written_segment, written_size = (0, 0) if partition.appender is None else partition.appender.written
+    if partition.appender is None:
+        return (await partition.log.completed_size()).size
+    written_segment, written_size = partition.appender.written  # the number and size of the segment it last wrote to
     completed = await partition.log.completed_size()
     is_still_open = written_segment > completed.newest_segment  # otherwise `completed` includes it
     return completed.size + written_size if is_still_open else completed.size

@@ -51,6 +51,7 @@ class Partition:
         self.admission = Admission(topic, shared.cluster.largest_record)
 
         name = topic.stream(index)
+        # The log runs its background tasks with `repeat`, which its lower layer cannot import.
         self.log = PartitionLog(shared.namespace.context, name, shared.cluster.leader_epoch, repeat, self.changed)
         self.reader = BatchReader(shared, self.log)
         self.stable = StableOffset(self.log, shared.notices, now, self.changed)
@@ -72,9 +73,11 @@ class Partition:
         self.write_failed_at = -math.inf
         """When the writer last failed or could not be opened, or minus infinity if no failure counts."""
         self.writes = Outage(now)
+        """Detects that Produce requests keep failing or waiting. `reads` does the same for fetches."""
         self.reads = Outage(now)
         self._recovery = Outage(now)
-        self._recovery.started()
+        """Detects that loading the log, or recovering another broker's open segment, takes too long."""
+        self._recovery.started()  # the log is not loaded yet
         self._is_recovering = True
         self._next_miss_report = self.opened_at
 
@@ -113,16 +116,8 @@ class Partition:
 
     def changed(self) -> None:
         """React to a change of the log, the last stable offset or the writer, and wake the requests that wait."""
-        # The offsets of lost records are used again, so what is cached for them is wrong. Retire the partition, and let
-        # the next request open it again.
         if self.log.lost_records and self.stopped is None:
-            log.warning(
-                "%s has lost records below offset %d, and their offsets are used again: reset the consumer groups that "
-                "had read them, or they skip new records",
-                self.log.name,
-                self.log.end,
-            )
-            self._retire(self, Code.NOT_LEADER_OR_FOLLOWER)
+            self._retire_after_loss()
 
         needs_recovery = self.appender is None and self.log.has_open_broker_segment
         if needs_recovery:
@@ -132,7 +127,7 @@ class Partition:
             self._set_recovering(is_recovering)
 
         if self.stable.in_use:
-            self.stable.log_changed()
+            self.stable.log_changed()  # the last stable offset follows the log
         elif self.log.transactional:  # the first sign that the log may have transactions
             self.track_transactions()
 
@@ -142,7 +137,21 @@ class Partition:
             for callback in callbacks:
                 callback()
 
+    def _retire_after_loss(self) -> None:
+        """Take a partition that has lost records out of service, until the next request opens it again.
+
+        The offsets of those records are used again, so what is cached for them is wrong.
+        """
+        log.warning(
+            "%s has lost records below offset %d, and their offsets are used again: reset the consumer groups that "
+            "had read them, or they skip new records",
+            self.log.name,
+            self.log.end,
+        )
+        self._retire(self, Code.NOT_LEADER_OR_FOLLOWER)
+
     def _set_recovering(self, is_recovering: bool) -> None:
+        """Note that a recovery has begun or ended, so that `outage` can report one that lasts."""
         self._is_recovering = is_recovering
         if is_recovering:
             self._recovery.started()
@@ -194,9 +203,9 @@ class Partition:
     def outage(self) -> str:
         """The reason why clients have been unable to use the partition for a while. Empty if they can."""
         cause = self.writes.cause or self.reads.cause
-        if cause or self.end_is_known:
+        if cause:
             return cause
-        return self._recovery.cause
+        return "" if self.end_is_known else self._recovery.cause  # clients wait for a recovery only to learn the end
 
     def report_missed(self, offset: int) -> None:
         """Log a fetch of deleted records, at most once a minute."""
@@ -220,7 +229,7 @@ class Partition:
         """Add an aborted transaction's records to the index of aborted ones. Raises `BookKeeperError`.
 
         This first makes sure that no batch of the transaction is still on its way into the log, which the index would
-        miss.
+        miss. The result is the stamp of the transaction's first record in this partition, and the one after its last.
         """
         await self.ready()
         appender = self.appender

@@ -93,8 +93,10 @@ class Partitions:
 
     def _count_cold_write(self, topic: Topic) -> None:
         """Note that a partition's first batch must wait for a writer. After several, open the topic's other writers."""
-        is_forced = self._runtime.buggify("broker: prefetch", 0.2)  # true only in simulations, to test the prefetch
-        self._cold_writes[topic.id] += PREFETCH_AFTER if is_forced else 1
+        count = 1
+        if self._runtime.buggify("broker: prefetch", 0.2):  # only in simulations, so that they prefetch more often
+            count = PREFETCH_AFTER
+        self._cold_writes[topic.id] += count
         if self._cold_writes[topic.id] == PREFETCH_AFTER:  # a higher count starts no second prefetch
             self._tasks.spawn(self._prefetch_writers(topic), name=f"prefetch {topic.name}")
 
@@ -123,6 +125,7 @@ class Partitions:
     def cluster_changed(self) -> None:
         """Apply the current topics to the open partitions, and close those that this broker no longer leads."""
         cluster = self._shared.cluster
+        # Forget the counts of deleted topics, which no prefetch would ever reset.
         topic_ids = {topic.id for topic in cluster.topics.values()}
         for deleted_id in self._cold_writes.keys() - topic_ids:
             del self._cold_writes[deleted_id]

@@ -68,7 +68,10 @@ class WaitingBatches:
         self._cancel_timer()
 
     def note_progress(self) -> None:
-        """Note that the writer has taken the batches that were due. The wait of any later ones starts again."""
+        """Unblock the partition, because its writer takes batches again.
+
+        Any batches that are still queued get another `BLOCKED_SECONDS` before they block it.
+        """
         if self._is_blocked:
             self._is_blocked = False
             self._budget.release(self._size)

@@ -28,6 +28,7 @@ from ..errors import Code, KafkaError, kafka_error
 from ..repeating import repeat
 from .appender import Appender, Outcome
 from .partition import Partition
+from .producers import ProducerTable
 from .shared import Shared
 from .turns import Turn
 from .waiting import WaitingBatches
@@ -97,41 +98,48 @@ class WriterManager:
         """Give the partition its topic's current metadata, and reconfigure the writer if necessary."""
         partition = self._partition
         old = partition.topic
-        has_changed = topic.configs != old.configs or min_quorums(topic) != min_quorums(old)
+        # A change of a topic is applied to its streams before the topic is READY again. Only then may `_follow_policy`
+        # read their settings. This broker may have missed the state in between, so it also compares the two versions.
         was_changing = old.state is not TopicState.READY
-        is_ready = topic.state is TopicState.READY  # otherwise a change is still being applied to its streams
-        if is_ready and (was_changing or has_changed):
+        has_changed = topic.configs != old.configs or min_quorums(topic) != min_quorums(old)
+        if topic.state is TopicState.READY and (was_changing or has_changed):
             self._reconfigured.set()
         partition.set_topic(topic)
-        if partition.appender is not None:
+        if partition.appender is not None:  # tell the writer whether new segments may store batches as they came
             partition.appender.writer.allow_batches(self._shared.cluster.stores_batches(topic))
 
     async def open_early(self) -> None:
-        """Open the stream's writer before a producer needs it, unless a non-Kafka client wrote the last segment."""
+        """Have `_run_writer` open a writer before a producer needs it, and wait until that has succeeded or failed.
+
+        Does nothing if a native client wrote the last segment. It would lose its lock for a batch that may never come.
+        """
         partition = self._partition
         with suppress(KafkaError):  # this only saves time, and the first batch asks for a writer again
             await partition.ready()
-            segments = self._log.ledger_segments
-            # Only brokers set this flag. Any other writer would lose its lock for a batch that may never come.
-            has_native_writer = bool(segments) and not segments[-1].status & PRODUCER_STATE
-            if partition.appender is not None or has_native_writer:
+            if partition.appender is not None or self._last_writer_was_native():
                 return
-            self._is_opening_early = True
+            self._is_opening_early = True  # until `_start_appending` or `_release` resets it
             partition.writer_wanted.set()
-            await partition.until(lambda: not self._is_opening_early)  # the writer is open, or has failed to open
+            await partition.until(lambda: not self._is_opening_early)
+
+    def _last_writer_was_native(self) -> bool:
+        """Return whether the newest segment lacks the flag `PRODUCER_STATE`, which only brokers set."""
+        segments = self._log.ledger_segments
+        return bool(segments) and not segments[-1].status & PRODUCER_STATE
 
     # --- the life of one writer ---
 
     async def _run_writer(self) -> None:
         """Wait until a writer is needed, open it, and append batches until it fails or must be released."""
-        await self._partition.writer_wanted.wait()
-        if not await self._needs_writer():
+        await self._wait_for_writer_request()
+        if not self._needs_writer():
             return
         self._has_tried_writer = True
         writer = None
         try:
             writer = await self._open_writer()
-            appender = await self._start_appending(writer)
+            producers = await self._load_recovered_state(writer)
+            appender = self._start_appending(writer, producers)
             await self._keep_writer(appender)
         except Exception as error:
             self._partition.write_failed_at = self._shared.runtime.now()
@@ -142,8 +150,9 @@ class WriterManager:
         finally:
             await self._release(writer)
 
-    async def _needs_writer(self) -> bool:
-        """Clear the request for a writer, and return whether there are batches or a segment to recover."""
+    async def _wait_for_writer_request(self) -> None:
+        """Wait until `writer_wanted` is set, and clear it. Reload the log if it could mislead `_needs_writer`."""
+        await self._partition.writer_wanted.wait()
         if self._has_tried_writer and not self._expects_batches():
             # Only an open segment could call for a writer. But the cached log may still show the segment that this
             # broker's previous writer has completed, so reload the log. Needless queueing for the lock would make a
@@ -151,6 +160,9 @@ class WriterManager:
             with suppress(StreamNotFoundError):
                 await self._log.refresh()
         self._partition.writer_wanted.clear()
+
+    def _needs_writer(self) -> bool:
+        """Return whether there are batches to append, or another broker's segment to recover."""
         if self._partition.stopped is not None:
             return False
         return self._expects_batches() or self._log.has_open_broker_segment
@@ -184,19 +196,22 @@ class WriterManager:
         finally:
             turn.give_up()
 
-    async def _start_appending(self, writer: PartitionWriter) -> Appender:
-        """Load the end of the log and the producers' state as the new writer has recovered them, and start using it."""
-        partition = self._partition
+    async def _load_recovered_state(self, writer: PartitionWriter) -> ProducerTable:
+        """Reload the log as a new writer has recovered it, and return the state of its idempotent producers."""
         recovered = await writer.recovered()  # the newest segments after the recovery, or none if they are unknown
         await self._log.refresh(recovered)
         now = await writer.clock.bounds()
-        producers = await partition.stored_producers(now.latest)
+        producers = await self._partition.stored_producers(now.latest)
         # The log and the producers' state that were just read must not come from a later writer of the stream. If in
         # doubt, ask the metadata store: `confirm_ownership` raises if another writer has opened the stream.
         log_matches_writer = bool(recovered) and self._log.ledger_segments[-1:] == recovered[-1:]
         if not (log_matches_writer and writer.is_owner):
             await writer.confirm_ownership()
+        return producers
 
+    def _start_appending(self, writer: PartitionWriter, producers: ProducerTable) -> Appender:
+        """Make a new writer the partition's appender, and give it the batches that have waited for it."""
+        partition = self._partition
         writer.allow_batches(self._shared.cluster.stores_batches(partition.topic))
         appender = Appender(self._shared, writer, self._log, partition.stable, producers, partition.cache_key)
         partition.appender = appender
@@ -258,14 +273,9 @@ class WriterManager:
     async def _follow_policy(self, writer: PartitionWriter) -> None:
         """Keep an open writer's settings current. Return if its quorums are outdated, which needs a new writer.
 
-        Runs for as long as the writer is open. After each change of the topic, and every `POLICY_SECONDS`, it applies:
-
-        - The partition's *policy*, which combines the settings of its topic, stream and namespace. The writer takes
-          from it the size and age at which a segment is rolled.
-        - The segment *format*: whether producers' batches are stored as they came. `set_topic` has given the writer
-          that choice, and `apply_format` rolls the open segment if it has the other format.
-
-        Both are changed in place, because a new writer always needs a new segment, and so a full ensemble of bookies.
+        Runs after each change of the topic, and every `POLICY_SECONDS`. The partition's *policy* combines the settings
+        of its topic, stream and namespace. Where possible the open writer is changed, because a new writer needs a new
+        segment, and so a full ensemble of bookies.
         """
         partition = self._partition
         # Without topic configs, the writer was opened with the right policy. Skipping the first pass then spares a
@@ -277,8 +287,8 @@ class WriterManager:
             policy = await self._shared.cluster.catalog.policy(partition.topic, partition.index)
             if await writer.has_outdated_quorums(min_quorums(partition.topic)):
                 return
-            writer.set_rolling(with_rolling(partition.topic, policy))
-            await writer.apply_format()
+            writer.set_rolling(with_rolling(partition.topic, policy))  # the size and age at which a segment ends
+            await writer.apply_format()  # rolls the open segment if `set_topic` has chosen another format for batches
             await self._until_policy_is_due()
 
     async def _until_policy_is_due(self) -> None:
@@ -300,7 +310,7 @@ class WriterManager:
             self._batches_arrived.clear()
             # The reads below hold only for batches that arrived before them. Later ones wait for the next pass.
             batches = [waiting.batch for waiting in self._waiting.queue]
-            if await self._refuses_by_outdated_settings(appender, batches):
+            if await self._detect_outdated_settings(appender, batches):
                 return  # a new writer loads the current settings
             try:
                 transactions = await self._read_transactions(batches)
@@ -313,8 +323,12 @@ class WriterManager:
             if needs_new_writer:
                 return
 
-    async def _refuses_by_outdated_settings(self, appender: Appender, batches: list[ProducedBatch]) -> bool:
-        """Return whether the writer would refuse a batch, and the stream's codec or schema has changed meanwhile."""
+    async def _detect_outdated_settings(self, appender: Appender, batches: list[ProducedBatch]) -> bool:
+        """Return whether the stream's codec or schema has changed since the writer was opened.
+
+        That takes a metadata read, so it is checked only if the writer would refuse one of these batches. Settings that
+        turn out unchanged are trusted for `SETTINGS_SECONDS`.
+        """
         now = self._shared.runtime.now
         if now() < self._settings_valid_until:
             return False  # the codec and schema were checked less than `SETTINGS_SECONDS` ago
@@ -334,29 +348,34 @@ class WriterManager:
         return await self._shared.notices.read(producer_ids)
 
     def _append_waiting(self, appender: Appender, count: int, transactions: _Transactions) -> bool:
-        """Append or refuse the `count` oldest waiting batches. Return False if one needs a writer for transactions."""
-        for _ in range(min(count, len(self._waiting.queue))):
-            batch, done = self._waiting.queue[0]  # it stays queued if it needs another writer
+        """Append or refuse the `count` oldest waiting batches, and return True.
+
+        Return False instead at a batch in a transaction, if this writer's segments cannot hold transactions. That batch
+        and the later ones stay queued for the next writer.
+        """
+        count = min(count, len(self._waiting.queue))  # some may have been refused since they were counted
+        for _ in range(count):
+            batch, done = self._waiting.queue[0]
             refusal = appender.refusal(batch)
-            transaction_number = 0  # unless the batch is admitted to a transaction
+            serial = 0  # that of the batch's transaction, or 0 if it is admitted to none
             if refusal is None and batch.transactional_id is not None:
                 try:
-                    transaction_number = self._open_transaction_of(batch, transactions)
+                    serial = self._transaction_serial(batch, transactions)
                 except Refused as error:
                     refusal = kafka_error(error, Code.INVALID_TXN_STATE)
-            is_in_transaction = transaction_number != 0
+            is_in_transaction = serial != 0
             if is_in_transaction and not appender.writer.transactional:
                 self._needs_transactions = True
                 return False
             self._waiting.take_oldest()
             if refusal is None:
-                appender.append(batch, done, transaction_number)
+                appender.append(batch, done, serial)
             else:
                 done(refusal)
         self._waiting.note_progress()
         return True
 
-    def _open_transaction_of(self, batch: ProducedBatch, transactions: _Transactions) -> int:
+    def _transaction_serial(self, batch: ProducedBatch, transactions: _Transactions) -> int:
         """Return the serial number of a batch's transaction. Raises `Refused` unless it is open for this partition."""
         assert batch.transactional_id is not None
         topic = self._partition.topic

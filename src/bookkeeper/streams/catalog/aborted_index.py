@@ -98,18 +98,18 @@ class StoredAbortedIndex:
     async def _update(self, path: str, change: Callable[[Node | None], bytes]) -> None:
         """Replace a record's data with the result of `change`, which gets the record, or None if it is missing.
 
-        If there is something to write, raises `StreamNotFoundError` once this index's stream is gone.
+        A late write must not reach the index of a later stream with the same name. So each write requires this stream's
+        truncation mark to exist, and raises `StreamNotFoundError` otherwise.
         """
 
         async def update(tx: TreeTransaction) -> None:
-            # From the second write on, one request reads the record, the mark, and the head, which is a page's parent.
-            if self._mark_path is not None:
+            if self._mark_path is not None:  # known after the first write
+                # Read in one request all that the commit needs. That includes the head, as the parent of a new page.
                 await tx.prefetch([path, self._paths.aborted, self._mark_path])
             node = await tx.get(path)
             data = change(node)
             if node is not None and node.data == data:
                 return
-            # Without this check, a late write could reach the index of a later stream with the same name.
             mark_path = await self._find_mark()
             await require_incarnation(tx, self._paths, mark_path)
             tx.put(path, data)

@@ -88,7 +88,10 @@ async def _tracked_ledgers(tree: RecordTree, record: TrackingRecord) -> dict[int
 
 
 async def unreferenced(tree: RecordTree, paths: LogPaths) -> set[int]:
-    """Return the ids of the ledgers that compaction wrote or replaced, and that no segment of the stream uses."""
+    """Return the ids of all ledgers that the stream's tracking records name: drafts, unused and replaced ones.
+
+    This does not read the segments. One of them may use such a ledger again (see `CompactionLedgers.delete`).
+    """
     ledger_ids: set[int] = set()
     for record in await list_tracking_records(tree, paths):
         ledger_ids.update(await _tracked_ledgers(tree, record))
@@ -100,8 +103,9 @@ async def fits_a_rename(tree: RecordTree, paths: LogPaths) -> bool:
     record_paths = [record.path for record in await list_tracking_records(tree, paths)]
     nodes = await tree.get_many(record_paths)
     creations = [Create(path, node.data) for path, node in zip(record_paths, nodes, strict=True) if node is not None]
-    # Moving a record takes a creation and a deletion. As much room again is reserved for the stream's other records.
-    return tree.limits.fits(4 * creations)
+    moves = creations + creations  # a move is a creation and a deletion, which is estimated as a second creation
+    room_for_other_records = moves  # the transaction also moves the rest of the stream, so reserve as much again
+    return tree.limits.fits(moves + room_for_other_records)
 
 
 class CompactionLedgers:
@@ -120,14 +124,12 @@ class CompactionLedgers:
     # --- the changes of a compaction ---
 
     async def allow_compaction(self, tx: TreeTransaction) -> None:
-        """Raise `Overtaken` if the stream is being deleted, and make the commit fail if its deletion begins.
+        """Let a compaction's transaction commit only while nobody deletes the stream. Raises `Overtaken` otherwise.
 
-        A deleting client announces itself by storing the path of its lock member as the data of the directory
-        `compaction` (`stop_compactions`). If that directory is missing, the commit creates it, because its existence
-        shows that the stream may be compacted.
+        A deleting client stores the path of its lock member in the directory `compaction` (`stop_compactions`).
         """
-        directory = await tx.get(self._paths.compaction)
-        if directory is None:
+        directory = await tx.get(self._paths.compaction)  # makes the commit fail if a deletion begins after this read
+        if directory is None:  # the first compaction creates it, and so shows that the stream may be compacted
             tx.make(self._paths.compaction)
             return
         deleter_lock_member = directory.data.decode()
@@ -182,8 +184,8 @@ class CompactionLedgers:
     ) -> float:
         """Return the seconds until a draft counts as abandoned, which is `grace` seconds after its last heartbeat.
 
-        The result is 0 or less if it may be deleted now, and infinite if there is no draft to delete any more.
-        `segments` are the stream's current segments.
+        The result is 0 or less if it may be deleted now. That is also so once the segment that it copies is not among
+        the stream's current `segments`. The result is infinite if there is no draft to delete any more.
         """
         node = await self._tree.get(record.path, fresh=True)
         if node is None:  # it was committed or discarded after it was listed
@@ -265,7 +267,9 @@ class CompactionLedgers:
 
         `check_identity` must raise if another stream has taken the name.
         """
-        for _ in range(2):  # a stopped compaction may turn a draft into an unused ledger after the first listing
+        # A stopped compaction adds no drafts, but may turn one into an `unused` record after the first listing. The
+        # second pass finds those.
+        for _ in range(2):
             records = await list_tracking_records(self._tree, self._paths)
             if not records:
                 return

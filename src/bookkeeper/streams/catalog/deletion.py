@@ -83,7 +83,7 @@ class StreamContents:
 
 
 def oldest_first(segment_names: Sequence[str]) -> list[str]:
-    """Sort a listing of segment records so that those in progress come last.
+    """Order a listing of segment records by age. It is sorted by name, so only those in progress must move to the end.
 
     Removing them in this order keeps a reader from taking a partly removed stream for one that ends earlier.
     """
@@ -176,12 +176,9 @@ async def _read_ledger(ledgers: StreamLedgers, ledger_id: int, segment: SegmentM
         return _Ledger(ReleasedLedger(ledger_id, own_creator_id, version=None))
 
     metadata = found.value
-    if segment is None:
-        belongs_to_stream = is_unused(metadata)
-    else:
-        is_ledger_of_segment = stores(segment)  # an application may have reused the id of a deleted ledger
-        belongs_to_stream = is_ledger_of_segment(metadata)
-    if not belongs_to_stream:
+    # An application may have reused the id of a deleted ledger, so the metadata must fit the ledger's role.
+    belongs_to_stream = is_unused if segment is None else stores(segment)
+    if not belongs_to_stream(metadata):
         return None
     creator_id = metadata.custom_metadata.get(MARK, own_creator_id)  # `_prepare` stores ours if there is none
     return _Ledger(
@@ -193,25 +190,36 @@ async def _read_ledger(ledgers: StreamLedgers, ledger_id: int, segment: SegmentM
 
 async def _delete_records(tx: TreeTransaction, stream: StreamContents, ledgers: Sequence[ReleasedLedger]) -> None:
     """Delete all records of a stream, and release its ledgers: list them for deletion after the commit."""
-    paths = stream.paths
+    await _delete_subtree(tx, stream)
+    await _delete_external_records(tx, stream)
+    await retire_name(tx, stream.paths)  # so that a later stream of this name rejects this one's positions
+    for ledger in ledgers:
+        release(tx, stream.paths.namespace, ledger)
+
+
+async def _delete_subtree(tx: TreeTransaction, stream: StreamContents) -> None:
+    """Delete a stream's root and the records below it. The commit fails if one has changed, apart from a subscriber's.
+
+    A Spark job stores its subscriber's position without a lock, which must not hold the deletion up.
+    """
     for path in stream.record_paths:
-        is_subscriber = path.startswith(f"{paths.subscribers}/")
-        if not is_subscriber:  # a Spark job stores its position without a lock, which must not hold the deletion up
-            await tx.get(path)  # makes the commit fail if the record has changed
+        is_subscriber = path.startswith(f"{stream.paths.subscribers}/")
+        if not is_subscriber:
+            await tx.get(path)  # makes the commit depend on the record's version
         tx.delete(path)
 
-    # The records outside the stream's root: its settings, truncation mark and index of offloaded segments.
-    for path, directory in paths.external_records(stream.incarnation).items():
-        node = await tx.get(path)
-        # Only the offload index can have children, which would fail the commit. It was deleted or found missing
-        # earlier, so it exists only if an offload job has just created it. Maintenance sweeps it (`stale_records`).
-        is_new_offload_index = node is not None and directory.has_nested_children
-        if not is_new_offload_index:
-            tx.delete(path)
 
-    await retire_name(tx, paths)  # so that a later stream of this name rejects this one's positions
-    for ledger in ledgers:
-        release(tx, paths.namespace, ledger)
+async def _delete_external_records(tx: TreeTransaction, stream: StreamContents) -> None:
+    """Delete the records outside a stream's root: its settings, truncation mark and index of offloaded segments.
+
+    The index was deleted or found missing earlier. If it exists, an offload job has just created it, and its children
+    would fail the commit. So it is left for maintenance to sweep (`stale_records`).
+    """
+    for path, directory in stream.paths.external_records(stream.incarnation).items():
+        exists = await tx.get(path) is not None
+        is_offload_index = directory is layout.OFFLOAD_INDEXES
+        if not (exists and is_offload_index):
+            tx.delete(path)
 
 
 # --- one stream, under its write lock ---
@@ -255,13 +263,18 @@ class LockedDeletion:
                     raise
                 step_size //= 2
                 continue
-            # At most one of these two lists has ledgers. With unprepared ones the step has changed nothing, and the
-            # next round repeats it.
-            await gather_bounded(self._prepare, step.unprepared, AT_ONCE)
-            tracking_paths = await delete_released(self._ledgers, self._paths.namespace, step.released)
-            await delete_paths(self._tree, tracking_paths)
+            await self._follow_up(step)
             is_done = step.is_last
         await drop_name(self._tree, self._paths)
+
+    async def _follow_up(self, step: _Step) -> None:
+        """Do the work on ledgers that a transaction has left. A step has at most one of the two kinds."""
+        # Ledgers that kept the step from deleting anything. The next round repeats it.
+        await gather_bounded(self._prepare, step.unprepared, AT_ONCE)
+
+        # Ledgers whose segments the step has deleted, and then the records that track them.
+        tracking_paths = await delete_released(self._ledgers, self._paths.namespace, step.released)
+        await delete_paths(self._tree, tracking_paths)
 
     async def _read_records(self, tx: TreeTransaction) -> dict[str, Node]:
         """Return the stream's records apart from its segments, after checking that only the caller uses it."""
@@ -284,7 +297,10 @@ class LockedDeletion:
         segment_names = oldest_first(await tx.children(self._paths.segments))
         if count_segments(segment_names) > step_size:
             return await self._delete_oldest(tx, segment_names, step_size)
+        return await self._delete_whole(tx, records)
 
+    async def _delete_whole(self, tx: TreeTransaction, records: Mapping[str, Node]) -> _Step:
+        """Delete the stream with all its segments, or only return those of its ledgers that must be prepared first."""
         stream = await _read_contents(tx, self._paths, records)
         ledgers = await _read_ledgers(self._ledgers, stream.segments, stream.allocated_ledger_id)
         unprepared = self._unprepared(ledgers)
@@ -310,12 +326,15 @@ class LockedDeletion:
             tx.delete(self._paths.segment(name))
         rest_of_page = segments[count:]
         if rest_of_page:
-            mark = await load_mark(self._tree, self._paths)  # the new page must not undo a concurrent truncation
-            # There are no `old_names`, because the loop above deletes the old page.
-            replace_with_pages(tx, self._paths, mark, old_names=(), segments=rest_of_page)
+            await self._store_as_page(tx, rest_of_page)
         for ledger in ledgers:
             release(tx, self._paths.namespace, ledger.released)
         return _Step([ledger.released for ledger in ledgers])
+
+    async def _store_as_page(self, tx: TreeTransaction, segments: Sequence[SegmentMetadata]) -> None:
+        """Put segments into a new page. The caller has deleted their old one, so there is none to replace."""
+        mark = await load_mark(self._tree, self._paths)  # the new page must not undo a concurrent truncation
+        replace_with_pages(tx, self._paths, mark, old_names=(), segments=segments)
 
     def _unprepared(self, ledgers: Sequence[_Ledger]) -> list[_Ledger]:
         """Select the ledgers that need `_prepare`, apart from those for which it has run already."""
@@ -382,14 +401,8 @@ async def find_idle(
         if contents is not None:
             candidates.append(contents)
 
-    async def read_ledgers(stream: StreamContents) -> list[_Ledger]:
-        return await _read_ledgers(ledgers, stream.segments, stream.allocated_ledger_id)
-
-    # These three reads are independent, so they share one round trip. `prefetching` only fills the transaction's
-    # cache for the commit, so `overlapped` returns just the result of `reading`.
-    prefetching = tx.prefetch(_released_paths(candidates))
-    reading = gather_bounded(read_ledgers, candidates, AT_ONCE)
-    ledger_lists, confirmation = await both(overlapped(prefetching, reading), confirm())
+    # The caller's check is independent of the ledgers, so the two share a round trip.
+    ledger_lists, confirmation = await both(_read_ledgers_of_each(tx, ledgers, candidates), confirm())
 
     idle = []
     for contents, stream_ledgers in zip(candidates, ledger_lists, strict=True):
@@ -398,6 +411,18 @@ async def find_idle(
     idle_paths = {stream.contents.paths for stream in idle}
     need_lock = [paths for paths in existing if paths not in idle_paths]
     return FoundStreams(idle, need_lock, confirmation)
+
+
+async def _read_ledgers_of_each(
+    tx: TreeTransaction, ledgers: StreamLedgers, streams: Sequence[StreamContents]
+) -> list[list[_Ledger]]:
+    """Return each stream's ledgers. Meanwhile, prefetch the records that the commit needs in order to release them."""
+
+    async def read(stream: StreamContents) -> list[_Ledger]:
+        return await _read_ledgers(ledgers, stream.segments, stream.allocated_ledger_id)
+
+    prefetching = tx.prefetch(_released_paths(streams))
+    return await overlapped(prefetching, gather_bounded(read, streams, AT_ONCE))
 
 
 async def _prefetch_records(tx: TreeTransaction, streams: Sequence[LogPaths]) -> list[LogPaths]:
@@ -410,27 +435,35 @@ async def _prefetch_records(tx: TreeTransaction, streams: Sequence[LogPaths]) ->
     await tx.prefetch(records, directories)
 
     existing = []
-    dependent_records: list[str] = []  # their paths follow from the first reads
+    dependent_records: list[str] = []
     for paths in streams:
         root = await tx.peek(paths.root)
         if root is None or await tx.peek(paths.segments) is None:  # a root with only subscribers is no stream
             continue
         existing.append(paths)
-        dependent_records += paths.external_records(incarnation=root.write_id)
-        for directory in _stream_directories(paths):
-            names = await tx.children(directory)
-            if len(names) <= MAX_SEGMENTS:  # with more, the stream is not idle
-                dependent_records += [f"{directory}/{name}" for name in names]
+        dependent_records += await _dependent_paths(tx, paths, incarnation=root.write_id)
     await tx.prefetch(dependent_records)
     return existing
 
 
 def _fixed_paths(paths: LogPaths) -> list[str]:
     """Return the records that deleting a stream reads, as far as their paths follow from the stream's name alone."""
-    records = [paths.top, paths.root, paths.retired, paths.retired_names]
+    records = [paths.top, paths.root]  # the record of the stream's name, and the root below it
+    records += [paths.retired, paths.retired_names]  # for `retire_name`
+    # The parents of the deletion's receipt, of the released ledgers' records, and of the stream's external records.
     records += [layout.RECEIPTS.below(paths.namespace), released_directory(paths.namespace)]
     records += [directory.below(paths.namespace) for directory in layout.PER_STREAM_DIRECTORIES]
-    records += [directory.below(paths.root) for directory in layout.STREAM_DIRECTORIES]
+    records += [directory.below(paths.root) for directory in layout.STREAM_DIRECTORIES]  # the root's children
+    return records
+
+
+async def _dependent_paths(tx: TreeTransaction, paths: LogPaths, incarnation: int) -> list[str]:
+    """Return the records that deleting a stream reads, and whose paths follow from its incarnation and its listings."""
+    records = list(paths.external_records(incarnation))
+    for directory in _stream_directories(paths):
+        names = await tx.children(directory)
+        if len(names) <= MAX_SEGMENTS:  # with more, the stream is not idle
+            records += [f"{directory}/{name}" for name in names]
     return records
 
 
@@ -442,14 +475,15 @@ def _stream_directories(paths: LogPaths) -> list[str]:
 async def _contents_if_idle(tx: TreeTransaction, paths: LogPaths) -> StreamContents | None:
     """Read a stream, or return None if its records show that deleting it needs its lock.
 
-    That is so if it is in use, damaged or being renamed, or if one transaction cannot do the job: the stream is too
-    large, or compaction's ledgers or an index of offloaded files must be deleted first.
+    That is so if it is in use, damaged or being renamed. It is also so if one transaction cannot do the job, because
+    the stream is too large, or has compaction's ledgers or an index of offloaded files, which must be deleted first.
     """
+    # These checks need only prefetched records, so they come before the read of all records.
     is_long = count_segments(await tx.children(paths.segments)) > MAX_SEGMENTS
     has_compaction_ledgers = bool(await tx.children(paths.compaction))
     version = await tx.peek(paths.version)
-    is_being_renamed = version is None or version.data != LAYOUT_VERSION
-    if is_long or has_compaction_ledgers or is_being_renamed:
+    has_usual_version = version is not None and version.data == LAYOUT_VERSION  # a rename stores other data there
+    if is_long or has_compaction_ledgers or not has_usual_version:
         return None
 
     records = await read_subtree(tx, paths)
@@ -483,9 +517,11 @@ def _released_paths(streams: Collection[StreamContents]) -> list[str]:
 async def delete_idle(tx: TreeTransaction, stream: IdleStream) -> None:
     """Delete an idle stream's records. After the commit, pass its ledgers to `delete_released`."""
     await _delete_records(tx, stream.contents, stream.ledgers)
+    await _delete_name_record(tx, stream.contents.paths.top)
 
-    # Also delete the record `<namespace>/<stream name>`, if it exists only as the parent of this stream's root.
-    name_path = stream.contents.paths.top
+
+async def _delete_name_record(tx: TreeTransaction, name_path: str) -> None:
+    """Delete the record `<namespace>/<stream name>`, if it exists only as the parent of the root that `tx` deletes."""
     name_record = await tx.peek(name_path)
     is_plain_directory = name_record is not None and not name_record.data  # a nested namespace has data
     children = await tx.children(name_path)  # as before this transaction, so still with the root
