@@ -137,7 +137,12 @@ class FetchCollector:
         self._timer: asyncio.TimerHandle | None = None
 
     async def run(self, max_wait: float) -> None:
-        """Collect records into `fetches`, for up to `max_wait` seconds."""
+        """Collect records into `fetches`, in rounds, until the response is complete or `max_wait` seconds have passed.
+
+        The deadline moves in two cases. An empty response waits longer for partitions that are still being opened.
+        And it waits less if a consumer is in a *gap*: only missing offsets follow its position. If no record arrives,
+        that consumer gets a batch that moves it past the gap.
+        """
         wake = self._session.wake  # set when a partition changes, when memory is free again, and by the timer
         deadline = self._now() + max_wait
         may_shorten_wait = max_wait > 0
@@ -153,8 +158,8 @@ class FetchCollector:
                         break
                     self._expire_in(extra_wait)
                 elif may_shorten_wait and self._fetches_in_gaps():
-                    # A client may ask for missing offsets again and again, so it waits for a record. It waits only
-                    # half the time, because kafka-go does not pass a gap after its deadline.
+                    # Without any wait, a client that stays in the gap would fetch in a busy loop. After the full
+                    # wait, kafka-go would be past its own deadline, and would not skip the gap. So wait half the time.
                     self._expire_in((deadline - self._now()) / 2)
                     may_shorten_wait = False
                 await wake.wait()
@@ -226,7 +231,8 @@ class FetchCollector:
     async def _open_changed(self) -> None:
         """Add the session's partitions that may have news to `fetches`, and watch them for further changes."""
         cluster = self._cluster
-        # All earlier results depend on these. If one differs, the review counts every partition as changed.
+        # The session's earlier results hold only for the same permissions, isolation level and record epoch. If one of
+        # the three has changed, `review` marks every partition as changed. It also does so periodically.
         conditions = self._access.version, self._read_committed, cluster.epoch
         self._session.review(conditions, self._now())
         await paced(self._watch, self._session.take_changed())
@@ -258,7 +264,8 @@ class FetchCollector:
     async def _collect(self) -> None:
         """Add the records that are available now: first from the tail cache, then from the bookies.
 
-        Each pass of the loop reads concurrently, and then adds the results in the request's order.
+        Each pass of the loop reads concurrently, and then adds the results in the request's order. A read reserves
+        room in the response before it knows how much it will find, so one pass may not reach every partition.
         """
         fetches = list(self.fetches.values())
         self._first_needs_read = False
@@ -268,21 +275,28 @@ class FetchCollector:
         while to_read:
             bytes_per_read = max(self._room // len(to_read), MIN_READ)
             got_room = await gather_paced(partial(self._read, bytes_per_read), to_read, CONCURRENT_READS)
-            self._first_needs_read = False
+            self._first_needs_read = False  # the reads are over, so partitions that were held back may add batches now
             needs_read = await paced(self._add_read_or_cached, fetches)
 
-            # Partitions still need a read if their batches have left the cache meanwhile, or if the others' reads had
-            # reserved all the room. The latter get another chance only if those reads have left most of it unused.
+            # Choose the partitions for the next pass. Normally each gets one attempt, so only those remain whose
+            # batches have left the cache during this pass.
             finished = set(to_read)
-            is_mostly_empty = self._size < self._room
+            is_mostly_empty = self._size < self._room  # `_room` is what remains, so less than half is used
             if any(got_room) and is_mostly_empty:
+                # The reads found far less than they reserved. Retry those that got no room, and run more at once.
                 finished = set(compress(to_read, got_room))
                 self._overbooking *= OVERBOOKING_GROWTH
             to_read = [fetch for fetch in compress(fetches, needs_read) if fetch not in finished]
-            fetches = to_read
+            fetches = to_read  # the others have nothing more to add in this round
 
     def _add_cached(self, fetch: PartitionFetch) -> bool:
-        """Add a partition's cached batches to the response. Return whether it needs a read from the bookies."""
+        """Add a partition's cached batches to the response. Return whether the partition needs a read from the bookies.
+
+        Fails the partition instead if it has stopped, or if the requested records are deleted.
+
+        A cache miss while the response is empty sets `_first_needs_read`, which makes the calls for later partitions
+        add nothing.
+        """
         partition = fetch.partition
         if partition is None or fetch.error is not None:
             return False
@@ -291,7 +305,7 @@ class FetchCollector:
             return False
         partition_log = partition.log
         if not partition_log.loaded:
-            return False  # the partition wakes this request when it is
+            return False  # the partition wakes this request once its log is loaded
         readable_end = self._readable_end(partition)
         self._check_if_at_tail(fetch, readable_end)
         if fetch.offset == partition_log.end:
@@ -315,8 +329,8 @@ class FetchCollector:
                 break  # an earlier partition must add the response's first batch, after its read
             batch, next_offset = cached
             size = len(batch)
-            exceeds_memory_share = size > limit and bool(fetch.batches)
-            if exceeds_memory_share or not self._fits(fetch, size):
+            exceeds_limit = size > limit and bool(fetch.batches)  # a partition's first batch need only pass `_fits`
+            if exceeds_limit or not self._fits(fetch, size):
                 self._min_bytes = 0  # records are left over, so respond without waiting for more
                 break
             self._add(fetch, [batch], size, next_offset)
@@ -327,7 +341,11 @@ class FetchCollector:
         return False
 
     def _check_if_at_tail(self, fetch: PartitionFetch, end: int) -> None:
-        """Note whether a consumer has reached the end of the log as it was last seen, and remember the current end."""
+        """Set `fetch.is_at_tail`, which lets it use the memory's reserve, and remember `end` for the next call.
+
+        A consumer is at the tail if it has reached the end that the previous call saw. The current `end` would be too
+        strict a test, because a busy log grows between two fetches.
+        """
         previous_end = fetch.slot.known_end
         if previous_end is None:  # the session examines this partition for the first time
             previous_end = end
@@ -343,6 +361,7 @@ class FetchCollector:
             return None
         if not partition.log.is_as_written(offset):  # compaction or truncation may have removed some of its records
             return None
+        # The cache also holds aborted records, and only a read filters them out. None is at or after `committed_from`.
         may_be_aborted = self._read_committed and offset < partition.stable.committed_from
         if may_be_aborted:
             return None
@@ -397,13 +416,15 @@ class FetchCollector:
             self._unreserve(limit)
 
     def _add_read_or_cached(self, fetch: PartitionFetch) -> bool:
-        """Add a partition's batches after this round's reads. Return whether it still needs a read."""
+        """Add the batches that were read for a partition, or else its cached ones. Return whether it needs a read."""
         if fetch.read is not None:
             self._add_read(fetch)
             return False
         needs_read = self._add_cached(fetch)
-        self._first_needs_read = False  # later partitions need not wait for it again
-        return needs_read and not fetch.batches  # one that has records already does not delay the response further
+        # On a cache miss, `_add_cached` may have set this flag to hold back the later partitions. Undo that, because
+        # they have already waited for one pass of reads.
+        self._first_needs_read = False
+        return needs_read and not fetch.batches  # a partition that has some records is not worth another pass
 
     def _add_read(self, fetch: PartitionFetch) -> None:
         """Move the batches in `fetch.read` to the response, or drop them if they no longer fit."""
@@ -432,7 +453,10 @@ class FetchCollector:
         ]
 
     async def _cover_gap(self, fetch: PartitionFetch) -> None:
-        """Add a batch without records for the application, which moves the consumer to the end of the log."""
+        """Add a batch without records for the application, which moves the consumer to the end of the log.
+
+        The gap runs from `fetch.gap_start` to `fetch.offset`. If the response has no room, a later fetch covers it.
+        """
         partition = fetch.partition
         assert partition is not None
         assert fetch.gap_start is not None
@@ -460,7 +484,9 @@ class FetchCollector:
         if not free:
             self._pool.notify(self._session.wake.set, may_use_reserve=fetch.is_at_tail)
             return 0
-        memory_share = (free - self._size) // 2  # so the response gets half of what was free, in case its client stalls
+        # A client may stall and so keep its response in memory. A response therefore gets at most half of what would
+        # be free without it: `(free + _size) / 2`, of which it has `_size` already.
+        memory_share = (free - self._size) // 2
         if not self._size:  # an empty response must make progress, however little is free
             memory_share = max(memory_share, MIN_RESPONSE)
         unreserved_room = self._room * self._overbooking - self._reserved

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Container, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -88,7 +88,10 @@ async def _tracked_ledgers(tree: RecordTree, record: TrackingRecord) -> dict[int
 
 
 async def unreferenced(tree: RecordTree, paths: LogPaths) -> set[int]:
-    """Return the ids of the ledgers that compaction wrote or replaced, and that no segment of the stream uses."""
+    """Return the ids of all ledgers that the stream's tracking records name: drafts, unused and replaced ones.
+
+    This does not read the segments. One of them may use such a ledger again (see `CompactionLedgers.delete`).
+    """
     ledger_ids: set[int] = set()
     for record in await list_tracking_records(tree, paths):
         ledger_ids.update(await _tracked_ledgers(tree, record))
@@ -100,8 +103,9 @@ async def fits_a_rename(tree: RecordTree, paths: LogPaths) -> bool:
     record_paths = [record.path for record in await list_tracking_records(tree, paths)]
     nodes = await tree.get_many(record_paths)
     creations = [Create(path, node.data) for path, node in zip(record_paths, nodes, strict=True) if node is not None]
-    # Moving a record takes a creation and a deletion. As much room again is reserved for the stream's other records.
-    return tree.limits.fits(4 * creations)
+    moves = creations + creations  # a move is a creation and a deletion, which is estimated as a second creation
+    room_for_other_records = moves  # the transaction also moves the rest of the stream, so reserve as much again
+    return tree.limits.fits(moves + room_for_other_records)
 
 
 class CompactionLedgers:
@@ -120,12 +124,12 @@ class CompactionLedgers:
     # --- the changes of a compaction ---
 
     async def allow_compaction(self, tx: TreeTransaction) -> None:
-        """Raise `Overtaken` if the stream is being deleted, and make the commit fail if its deletion begins.
+        """Let a compaction's transaction commit only while nobody deletes the stream. Raises `Overtaken` otherwise.
 
-        The commit also creates the directory `compaction`, whose existence shows that the stream may be compacted.
+        A deleting client stores the path of its lock member in the directory `compaction` (`stop_compactions`).
         """
-        directory = await tx.get(self._paths.compaction)  # a deletion writes it, in `stop_compactions`
-        if directory is None:
+        directory = await tx.get(self._paths.compaction)  # makes the commit fail if a deletion begins after this read
+        if directory is None:  # the first compaction creates it, and so shows that the stream may be compacted
             tx.make(self._paths.compaction)
             return
         deleter_lock_member = directory.data.decode()
@@ -180,8 +184,8 @@ class CompactionLedgers:
     ) -> float:
         """Return the seconds until a draft counts as abandoned, which is `grace` seconds after its last heartbeat.
 
-        The result is 0 or less if it may be deleted now, and infinite if there is no draft to delete any more.
-        `segments` are the stream's current segments.
+        The result is 0 or less if it may be deleted now. That is also so once the segment that it copies is not among
+        the stream's current `segments`. The result is infinite if there is no draft to delete any more.
         """
         node = await self._tree.get(record.path, fresh=True)
         if node is None:  # it was committed or discarded after it was listed
@@ -190,7 +194,7 @@ class CompactionLedgers:
             return 0.0
         heartbeat_ms, _, encoded_source = node.data.partition(b"\n")
         has_heartbeat = heartbeat_ms.isdigit()
-        if not has_heartbeat:
+        if not has_heartbeat:  # the record is not as `_encode_draft` writes it, so nothing shows a running compaction
             return 0.0
         is_source_current = decode_segment(encoded_source) in segments
         if not is_source_current:  # the segment that the draft copies has changed or is gone
@@ -214,20 +218,28 @@ class CompactionLedgers:
 
         was_withdrawn = await transact(self._tree, withdraw)
         if was_withdrawn:
-            await self.delete(unused)
+            await self._delete_ledgers_and_record(unused, kept_ids=())
 
     async def delete(self, record: TrackingRecord, segments: Sequence[SegmentMetadata] = ()) -> None:
         """Delete the ledgers that a record tracks, and then the record.
 
-        Ledgers that `segments` still use are kept, because Java's truncation can write outdated segment metadata back.
+        `segments` are the stream's current segments, whose ledgers are kept. A segment can use a replaced ledger again,
+        because Java's truncation can write outdated segment metadata back.
         """
         used_ids = {segment.stored_ledger_id for segment in segments}
-        if record.kind == DRAFT and record.ledger_id not in used_ids:
-            await self.discard(record.ledger_id)  # its compaction may be about to commit it
-            return
+        is_uncommitted_draft = record.kind == DRAFT and record.ledger_id not in used_ids
+        if is_uncommitted_draft:
+            # A running compaction could still commit the draft. `discard` rules that out before it deletes the ledger.
+            await self.discard(record.ledger_id)
+        else:
+            # The ledgers are replaced or unused. Or a segment uses the draft's ledger, and only the record is deleted.
+            await self._delete_ledgers_and_record(record, kept_ids=used_ids)
+
+    async def _delete_ledgers_and_record(self, record: TrackingRecord, kept_ids: Container[int]) -> None:
+        """Delete a record's ledgers apart from `kept_ids`, and then the record."""
         tracked = await _tracked_ledgers(self._tree, record)
         for ledger_id, check in tracked.items():
-            if ledger_id in used_ids:
+            if ledger_id in kept_ids:
                 continue
             is_gone = await self._ledgers.delete(ledger_id, check)  # False if another ledger has taken the id
             if is_gone:
@@ -243,7 +255,9 @@ class CompactionLedgers:
         """
 
         async def store(tx: TreeTransaction) -> None:
-            if await tx.get(lock_member) is not None:  # otherwise the deletion reports the lost lock
+            # A caller that has lost the lock stores nothing, and learns of the loss from its `LockedDeletion`.
+            holds_lock = await tx.get(lock_member) is not None
+            if holds_lock:
                 tx.put(self._paths.compaction, lock_member.encode())
 
         await transact(self._tree, store)
@@ -253,7 +267,9 @@ class CompactionLedgers:
 
         `check_identity` must raise if another stream has taken the name.
         """
-        for _ in range(2):  # a stopped compaction may turn a draft into an unused ledger after the first listing
+        # A stopped compaction adds no drafts, but may turn one into an `unused` record after the first listing. The
+        # second pass finds those.
+        for _ in range(2):
             records = await list_tracking_records(self._tree, self._paths)
             if not records:
                 return

@@ -26,6 +26,7 @@ from ..reading.locks import ReaderLocks
 from ..reading.reader import EARLIEST, StreamReader
 from ..reading.starts import Start, checked_position
 from ..reading.subscriptions import Subscriptions
+from ..retention.policies import StreamPolicy
 from ..subscriber_receipts import subscribers_of
 from ..writing.arguments import checked_value
 from ..writing.writer import StreamWriter
@@ -72,22 +73,25 @@ class WritersAndReaders(Management):
         current writer; `StreamNotFoundError`; `TopicExistsError` if `create` would take a topic's name.
         """
 
+        def write_policy(stored: StreamPolicy) -> WritePolicy:
+            """Return the writer's policy. The caller's `policy` takes precedence over the stream's stored one."""
+            return stored.for_writer(policy)
+
         async def attempt() -> StreamWriter:
+            """Lock the stream and open its writer. A standby repeats this after errors."""
             retry_seconds = _retry_seconds(reopen, reopen_timeout)
             if create:
                 await self.create(name, exist_ok=True, ignore_topic=ignore_topic)
             self.context.check_writable()
-            stream = await self._to_open(name)
+            stream = await self._stream_with_advice(name)
             if keyed:
                 await stream.settings.require_keyed()
             lock = await stream.writer_lock(lock_timeout)
-            writer = await stream.open_writer(
-                lock, lambda stored: stored.for_writer(policy), reopen_timeout=retry_seconds
-            )
+            writer = await stream.open_writer(lock, write_policy, reopen_timeout=retry_seconds)
             payloads_are_values = writer.core.keyed and not encoded
             if payloads_are_values:
                 writer.core.check_payload = checked_value  # refuses a value that looks like an encoded record
-            self._guards.attach(stream, writer)  # lets the checks for topics watch this writer's records
+            self._guards.attach(stream, writer)  # on a partition, appends must then meet the topic's rules for records
             return writer
 
         return Opening(self._retry_as_standby(attempt, lock_timeout), "Namespace.open_writer")
@@ -139,8 +143,9 @@ class WritersAndReaders(Management):
         may_recover = recover_abandoned and is_writable
 
         async def attempt() -> StreamReader:
-            stream = await self._to_open(name)
-            await self._guards.note_reader(stream)  # only warns, if the reader would miss records
+            """Create the reader, take its locks and find its start. A standby repeats this after errors."""
+            stream = await self._stream_with_advice(name)
+            await self._guards.note_reader(stream)  # warns if the stream is now only one partition of a topic
             locks = ReaderLocks(subscribers_of(self.context, name), subscriber) if needs_locks else None
             reader = StreamReader(
                 stream.segments,
@@ -149,18 +154,16 @@ class WritersAndReaders(Management):
                 tail=tail,
                 idle_timeout=idle_timeout,
                 ignore_truncation=ignore_truncation,
-                right=locks,
+                right=locks,  # its right to read and acknowledge, which ends if another reader takes a lock over
                 skip_truncated=skip_truncated,
-                catalog=stream.history,
+                catalog=stream.history,  # all the stream's segments, including offloaded ones
                 skip_lost=skip_lost,
                 abandoned=stream.abandoned() if may_recover else None,
             )
             try:
                 if locks is not None:
-                    for directory in _read_lock_directories(stream.paths, subscriber, exclusive=exclusive):
-                        await locks.take(self.context.new_lock(directory), lock_timeout)
-                    # A lock regained after a lost session counts only if no restore has removed records already read.
-                    locks.validate_with(reader._check_history)
+                    directories = _read_lock_directories(stream.paths, subscriber, exclusive=exclusive)
+                    await self._lock_reader(reader, locks, directories, lock_timeout)
                 if subscriber is None:
                     await reader._resolve()  # converts the start to a position
                 else:
@@ -173,21 +176,36 @@ class WritersAndReaders(Management):
         standby_timeout = lock_timeout if needs_locks else 0  # a reader without locks never waits through an outage
         return Opening(self._retry_as_standby(attempt, standby_timeout), "Namespace.open_reader")
 
-    async def _start_subscriber(self, reader: StreamReader, name: str, subscriber: str, *, resume: bool) -> None:
-        """Find the position at which a subscriber's reader starts, and store it if the subscriber is new.
+    async def _lock_reader(
+        self, reader: StreamReader, locks: ReaderLocks, directories: Sequence[str], timeout: float | None
+    ) -> None:
+        """Take the lock in each directory for a reader, waiting up to `timeout` seconds for each."""
+        for directory in directories:
+            await locks.take(self.context.new_lock(directory), timeout)
+        # A lock regained after a lost session counts only if no restore has removed records already read.
+        locks.validate_with(reader._check_history)
 
-        With `resume`, the caller has given no start, so the subscriber's stored position applies if it has one.
+    async def _start_subscriber(self, reader: StreamReader, name: str, subscriber: str, *, resume: bool) -> None:
+        """Find the position at which a subscriber's reader starts, and store it for a new subscriber.
+
+        `resume` means that the caller has given no `start`. On entry, `reader.position` is then its `default_start`,
+        and otherwise its `start`. There are three cases:
+
+        - No `start`: the stored position applies. A new subscriber starts at `default_start`, which is stored.
+        - `EARLIEST`: the reader starts at the oldest record. That is stored only if the subscriber has not started.
+        - Any other `start`: nothing is stored, so only the caller's first `ack` moves the subscriber.
         """
         subscribers = subscribers_of(self.context, name)
-        has_explicit_start = not resume and reader.position != EARLIEST
-        if has_explicit_start:
+        start_is_left_unstored = not resume and reader.position != EARLIEST
+        if start_is_left_unstored:
             await reader._resolve()  # converts the start to a position
             # Taking the lock may have created the subscriber. Record that, so that a restore creates it too.
             await subscribers.announce(subscriber)
             return
 
         stored = await subscribers.position(subscriber)
-        min_txid = NO_MINIMUM  # has a value if the subscriber started at a time or txid that the stream had not reached
+        # A subscriber that started at a time or txid which the stream had not reached must still skip earlier records.
+        min_txid = NO_MINIMUM
         if resume and stored is not None:
             reader.position = stored
             min_txid = await subscribers.min_txid(subscriber, stored)

@@ -162,7 +162,10 @@ class _StreamLocks:
 
     @asynccontextmanager
     async def restarting(self) -> AsyncIterator[None]:
-        """If the block meets a concurrent change or a lost session, release the locks and restart the transaction."""
+        """If the block meets a concurrent change or a lost session, release the locks and raise `Conflict`.
+
+        That makes `transact` run the whole transaction again, which then loads and locks the streams afresh.
+        """
         try:
             yield
         except (RecordRefused, NotOwnerError, LockError, StreamStateError) as error:
@@ -184,7 +187,8 @@ class Publisher:
         self._ledgers = context.ledgers
         self._runtime = context.runtime
         self._own_drafts: dict[SegmentDraft, SegmentDraft] = {}
-        """The drafts of this client's publish in parts. The stored ones equal them, but lack `max_time`."""
+        """The drafts of this client's publish in parts, each as its own key. A draft that is read back from a part
+        lacks `max_time`, but still compares equal, and so finds its original here."""
         self._ledger_labels: dict[int, LedgerLabel] = {}
         """The metadata of the ledgers that were checked, by id."""
 
@@ -209,10 +213,10 @@ class Publisher:
             published = await self._transact(partial(self._attempt, request, locks))
             if published is not None:
                 return published
-            # It was too large for one transaction, and is committed as parts that are not visible yet.
+            # The publish was too large for one transaction, and is committed as parts that are not visible yet.
             assert key is not None  # only a publish with a key is split
             await self._publish_parts(key.sink, locks)
-            marker, _ = await self.load(key.sink)  # it has collected the segment numbers of all parts
+            marker, _ = await self.load(key.sink)  # the marker now has the segment numbers of all parts
         if marker is None:
             raise StreamConflictError(f"sink {key.sink} was deleted during its publish")
         return Published(already=False, streams=marker.streams)
@@ -234,7 +238,10 @@ class Publisher:
             raise IncorrectParameterError(f"at most {MAX_DRAFTS} segments can be published together, not {count}")
 
     async def _transact(self, function: Callable[[TreeTransaction], Awaitable[T]]) -> T:
-        """Run `function` again after each conflict until its changes are committed, and return its result."""
+        """Commit the changes that `function` adds to a transaction, and return its result.
+
+        After a conflict it runs again, up to a limit. Raises `StreamConflictError` if no attempt could commit.
+        """
         try:
             return await transact(self._tree, function)
         except RecordRefused as error:
@@ -332,10 +339,7 @@ class Publisher:
         now_ms = self._runtime.wall_ms()
         attached = await self._attach(tx, request.drafts, locked, now_ms, has_marker=sink is not None)
         if attached.were_there:
-            if sink is not None:  # its marker has shown that this batch is not a repetition
-                raise IncorrectParameterError("these ledgers are segments already, from another epoch")
-            await tx.hold(self._receipt(self._label(attached.labels)))  # the first publisher's may be unconfirmed
-            return Published(already=True, streams=attached.spans)
+            return await self._acknowledge_existing(tx, attached, sink)
         if request.supersede:
             await self._supersede(tx, attached, locked, force=request.force)
 
@@ -357,17 +361,24 @@ class Publisher:
             await tx.hold(self._receipt(label, request.drafts))  # stored now, and confirmed after the commit
             return Published(already=False, streams=attached.spans)
 
-        # It is too large. Parts become visible one by one, so they cannot supersede atomically, and they need a marker.
-        if request.supersede:
-            raise RecordTooLarge(
-                f"{', '.join(attached.spans)}: the old segments cannot be truncated in the publishing transaction: "
-                f"with {len(operations)} changes it is too large. Truncate and purge first, then append"
-            )
-        if sink is None or marker is None:
-            raise RecordTooLarge("too many segments for one transaction: pass a key with a sink and an epoch")
+        _check_can_split(request, attached, operation_count=len(operations))
+        assert sink is not None  # the publish has a key, and so a sink and a marker
+        assert marker is not None
         tx.discard()  # the changes above have only served to validate and measure the publish
         await self._commit_parts(tx, request.drafts, sink, marker, run, attached.labels)
         return None
+
+    async def _acknowledge_existing(self, tx: TreeTransaction, existing: _Attached, sink: _Sink | None) -> Published:
+        """Return the result of a publish whose ledgers are segments already, and make `tx` confirm it in a receipt.
+
+        That is a valid repetition only without a sink. With one, `_attempt` has seen in the marker that this batch is
+        new, so another batch has published the ledgers, and `IncorrectParameterError` is raised.
+        """
+        if sink is not None:
+            raise IncorrectParameterError("these ledgers are segments already, from another epoch")
+        # The first publisher may have died before confirming its receipt, so store and confirm another.
+        await tx.hold(self._receipt(self._label(existing.labels)))
+        return Published(already=True, streams=existing.spans)
 
     async def _attach(
         self,
@@ -417,8 +428,8 @@ class Publisher:
         stream, lock = locked
         label = await stream.settings.describe(stream.records)
         store = stream.segments.owned(lock)
-        # A staged ledger cannot be published twice, because its token is then gone. With the marker's check as well,
-        # there is no need to search the whole segment list for these ledgers.
+        # `already_there` normally searches the whole segment list for these ledgers. That is needless if the marker has
+        # ruled out a repetition, and all ledgers are staged: a second publish would then fail for lack of their tokens.
         if has_marker and all(draft.staged for draft in drafts):
             store.read_only_newest(len(drafts))
         await recover_stream(store, now_ms)  # completes any open segment, since the new ones must follow it
@@ -427,10 +438,11 @@ class Publisher:
         existing_span = already_there(state, drafts)
         if existing_span is not None:
             _, last_number = existing_span
-            # A merge may have absorbed that segment since. The label has it as it was published.
+            # A merge may have absorbed the last of these segments since. `as_written` recovers that segment's original
+            # metadata from the segment that holds it now.
             holder = next(segment for segment in state.segments if segment.last_number >= last_number)
             last_published = as_written(holder, last_number)
-            return _AttachedToStream(existing_span, label.with_segments(last_published), were_there=True)
+            return _AttachedToStream(existing_span, label.with_segments(previous=last_published), were_there=True)
 
         # A committed publish must finish. So it ignores the limit on segments, and `place` increases txids that are too
         # low instead of refusing them.
@@ -477,8 +489,11 @@ class Publisher:
     # --- receipts ---
 
     def _label(self, streams: list[StreamLabel], sink: _Sink | None = None, marker: Marker | None = None) -> Label:
-        """Describe a transaction for its receipt: the streams, and the sink's marker after and before it."""
-        label = Label(Kind.RECEIPT, self._namespace, streams, [])
+        """Describe a transaction for its receipt.
+
+        With a sink, the label has the `marker` that the transaction stores, and in `follows` the one that it replaces.
+        """
+        label = Label(Kind.RECEIPT, self._namespace, streams, ledgers=[])  # `_receipt` adds the ledgers
         if sink is None or marker is None:
             return label
         return replace(label, sink=sink.name, marker=encode_marker(marker).decode(), follows=sink.marker_text)
@@ -489,7 +504,8 @@ class Publisher:
 
         The receipt is replicated like the stream with the highest ack quorum, so that it is as durable as the records.
 
-        - `drafts`: their ledgers are added to the label. If the label has no streams, theirs decide the replication.
+        - `drafts`: their ledgers are added to the label. If the label has no streams, the streams that `drafts` names
+          decide the replication.
         - `pinned`: keep the receipt for as long as it describes the sink's latest publish.
         """
         context = self._context
@@ -571,8 +587,8 @@ class Publisher:
         """
         parts_run = run_path(sink.path, marker.epoch, marker.run)
         await begin_run(self._tree, parts_run, marker.query, marker.time)
-        self._own_drafts = {draft: draft for draft in _flatten(drafts)}
-        parts = self._encode_parts(drafts, parts_run)
+        self._own_drafts = {draft: draft for draft in _flatten(drafts)}  # so that `_read_part` finds the originals
+        parts = self._encode_parts(drafts, parts_run, marker)
         for number, part in enumerate(parts):
             await add_part(self._tree, parts_run, number, part)
 
@@ -581,23 +597,28 @@ class Publisher:
         take_run(tx, await open_run(self._tree, parts_run))
         if staging_run is not None:
             take_run(tx, staging_run)
+        # This receipt describes no new segments, because each part gets a receipt of its own. It has the parts instead.
         streams_without_segments = [replace(stream, segments=[]) for stream in streams]
         label = self._label(streams_without_segments, sink, unfinished)
         label = replace(label, parts=[part.decode() for part in parts])
         await tx.hold(self._receipt(label, drafts))  # stored now, and confirmed after the commit
 
-    def _encode_parts(self, drafts: Drafts, run: str) -> list[bytes]:
+    def _encode_parts(self, drafts: Drafts, run: str, marker: Marker) -> list[bytes]:
         """Split drafts into parts that each fit one transaction. A part is a JSON list of [stream name, draft] pairs.
 
-        The part size is the largest of a few candidates at which the first part fits.
+        The part size is the largest of a few candidates at which every part fits. One that did not would fail after the
+        commit point, and block its sink. `marker` is the marker of the whole publish, which grows with each part.
         """
         rows = []
         for name, stream_drafts in sorted(drafts.items()):
             rows += [(name, draft.to_json()) for draft in stream_drafts]
         names = [name for name, _ in rows]
+        marker_bytes = len(encode_marker(marker))
+        fits = partial(fits_one_publish, self._tree.limits, self._namespace, run, marker_bytes=marker_bytes)
         for size in (SEGMENTS_PER_TRANSACTION, *SMALLER_PARTS):
-            if fits_one_publish(self._tree.limits, self._namespace, run, names[:size]):
-                return [json.dumps(rows[start : start + size]).encode() for start in range(0, len(rows), size)]
+            parts = [slice(start, start + size) for start in range(0, len(rows), size)]
+            if all(fits(names[part]) for part in parts):
+                return [json.dumps(rows[part]).encode() for part in parts]
         raise RecordTooLarge("the metadata store's transactions are too small for one segment")
 
     async def finish(self, sink: str, lock_timeout: float | None) -> bool:
@@ -638,7 +659,7 @@ class Publisher:
 
         advanced = _after_part(marker, attached.spans)
         store_marker(tx, sink.path, advanced)
-        if marker.staged is not None:  # the garbage collector deletes the ledgers whose tokens remain
+        if marker.staged is not None:  # delete this part's tokens, or the garbage collector would delete its ledgers
             staging_run = run_path(sink.path, marker.epoch, marker.staged)
             take_tokens(tx, staging_run, _staged_ids(drafts))
         label = self._label(attached.labels, sink, advanced)
@@ -660,6 +681,17 @@ class Publisher:
         except (ValueError, TypeError) as error:
             raise StreamMetadataError(f"{path} has no drafts: {error}") from None
         return drafts
+
+
+def _check_can_split(request: _Request, attached: _Attached, *, operation_count: int) -> None:
+    """Raise `RecordTooLarge` if a publish that is too large for one transaction cannot be done in parts either."""
+    if request.supersede:  # parts become visible one by one, so they cannot replace the old records atomically
+        raise RecordTooLarge(
+            f"{', '.join(attached.spans)}: the old segments cannot be truncated in the publishing transaction: "
+            f"with {operation_count} changes it is too large. Truncate and purge first, then append"
+        )
+    if request.key is None:  # parts need a sink's marker, from which another client can finish them
+        raise RecordTooLarge("too many segments for one transaction: pass a key with a sink and an epoch")
 
 
 def _marker_in(node: Node, path: str) -> Marker | None:
