@@ -6,6 +6,8 @@ import pytest
 
 from bookkeeper import LATEST, MergingPolicy, Position, StreamPolicy
 from bookkeeper.broker.errors import Code
+from bookkeeper.broker.partitions.waiting import BLOCKED_SECONDS
+from bookkeeper.broker.partitions.writer_manager import WriterManager
 from bookkeeper.errors import IncorrectParameterError, Unsupported
 from bookkeeper.metadata.stores.records.store import Table
 from bookkeeper.streams import clock
@@ -70,6 +72,34 @@ def stored_bytes(k, part):
     return sum(
         len(key) + len(each.data) for key, each in k.sim.cluster.store.records(Table.TREE).items() if part in key[:-1]
     )
+
+
+@simulated(queued_max_request_bytes=1_000_000)
+async def test_a_batch_that_takes_the_place_of_a_refused_one_gets_its_own_read_of_the_transaction(k, monkeypatch):
+    await k.create()
+    first, large, small = [await producer(k, name) for name in ("first", "large", "small")]
+    await send(first, "a")
+    assert [await each.add("t", 0) for each in (large, small)] == [Code.NONE] * 2
+    read_notices, judge = Notices.read, WriterManager._transaction_serial
+    was_read = []
+
+    async def slow_once(self, producer_ids):
+        monkeypatch.setattr(Notices, "read", read_notices)
+        found = await read_notices(self, producer_ids)
+        await asyncio.sleep(1.6 * BLOCKED_SECONDS)
+        return found
+
+    def noting(self, batch, transactions):
+        was_read.append(batch.producer_id in transactions)
+        return judge(self, batch, transactions)
+
+    monkeypatch.setattr(Notices, "read", slow_once)
+    monkeypatch.setattr(WriterManager, "_transaction_serial", noting)
+    too_large_to_wait = asyncio.ensure_future(large.produce("t", 0, [KafkaRecord(bytes(600_000), b"")]))
+    await asyncio.sleep(1.3 * BLOCKED_SECONDS)
+    assert await small.produce("t", 0, [KafkaRecord(b"b", b"")]) is Code.NONE
+    assert await too_large_to_wait is Code.NONE  # at a later attempt
+    assert set(was_read) == {True}
 
 
 @pytest.mark.parametrize("restart", [False, True])

@@ -27,19 +27,24 @@ class Login:
         return list(self._service.config.mechanisms(self._listener))
 
     def without_sasl(self, transport: asyncio.BaseTransport) -> None:
-        """Take the user from the client's TLS certificate. Raises `ValueError` if no rule maps its subject.
+        """Take the user from the client's TLS certificate. Without one, the user is ANONYMOUS.
 
-        The user is ANONYMOUS without a certificate. It is also ANONYMOUS if there are neither ACLs nor super users,
-        because then no permission depends on the name.
+        Raises `ValueError` if no rule maps the certificate's subject, and permissions depend on the name. If only
+        quotas do, such a client is ANONYMOUS too.
         """
-        authorizer = self._service.authorizer
         certificate = None
-        if self._listener.tls and (authorizer.enabled or authorizer.super_users):
+        if self._listener.tls:
             certificate = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
         if certificate is None:
             self.user = ANONYMOUS
-        else:
+            return
+        try:
             self.user = self._service.mapping_rules.user(subject_name(certificate))
+        except ValueError:
+            authorizer = self._service.authorizer
+            if authorizer.enabled or authorizer.super_users:
+                raise
+            self.user = ANONYMOUS
 
     def handshake(self, mechanism: str, version: int) -> None:
         """Start the SASL exchange that a SaslHandshake request asks for. Raises `KafkaError`."""

@@ -54,6 +54,9 @@ class WaitingBatches:
         self._size += batch.size
         return True
 
+    def batches(self) -> list[ProducedBatch]:
+        return [waiting.batch for waiting in self.queue]
+
     def take_oldest(self) -> WaitingBatch:
         oldest = self.queue.popleft()
         self._size -= oldest.batch.size

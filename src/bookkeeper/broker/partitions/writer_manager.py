@@ -223,7 +223,7 @@ class WriterManager:
         # Batches in transactions need a metadata read first. If there are any, `_admit_waiting` takes the whole queue.
         has_transactions = any(waiting.batch.transactional_id is not None for waiting in self._waiting.queue)
         if not has_transactions:
-            self._append_waiting(appender, len(self._waiting.queue), transactions={})
+            self._append_waiting(appender, self._waiting.batches(), transactions={})
         partition.changed()
         return appender
 
@@ -309,7 +309,7 @@ class WriterManager:
             await self._batches_arrived.wait()
             self._batches_arrived.clear()
             # The reads below hold only for batches that arrived before them. Later ones wait for the next pass.
-            batches = [waiting.batch for waiting in self._waiting.queue]
+            batches = self._waiting.batches()
             if await self._detect_outdated_settings(appender, batches):
                 return  # a new writer loads the current settings
             try:
@@ -319,7 +319,7 @@ class WriterManager:
                 continue
             if not appender.writer.is_owner:  # it may have lost the stream during the reads
                 return
-            needs_new_writer = not self._append_waiting(appender, len(batches), transactions)
+            needs_new_writer = not self._append_waiting(appender, batches, transactions)
             if needs_new_writer:
                 return
 
@@ -347,15 +347,18 @@ class WriterManager:
             return {}
         return await self._shared.notices.read(producer_ids)
 
-    def _append_waiting(self, appender: Appender, count: int, transactions: _Transactions) -> bool:
-        """Append or refuse the `count` oldest waiting batches, and return True.
+    def _append_waiting(self, appender: Appender, batches: list[ProducedBatch], transactions: _Transactions) -> bool:
+        """Append or refuse those of these batches that still wait, oldest first, and return True.
 
         Return False instead at a batch in a transaction, if this writer's segments cannot hold transactions. That batch
         and the later ones stay queued for the next writer.
         """
-        count = min(count, len(self._waiting.queue))  # some may have been refused since they were counted
-        for _ in range(count):
-            batch, done = self._waiting.queue[0]
+        queue = self._waiting.queue
+        for batch in batches:
+            still_waits = bool(queue) and queue[0].batch is batch
+            if not still_waits:  # it was refused meanwhile, and a later batch may have taken its place
+                continue
+            done = queue[0].done
             refusal = appender.refusal(batch)
             serial = 0  # that of the batch's transaction, or 0 if it is admitted to none
             if refusal is None and batch.transactional_id is not None:

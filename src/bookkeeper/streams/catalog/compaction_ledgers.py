@@ -235,7 +235,7 @@ class CompactionLedgers:
             # The ledgers are replaced or unused. Or a segment uses the draft's ledger, and only the record is deleted.
             await self._delete_ledgers_and_record(record, kept_ids=used_ids)
 
-    async def _delete_ledgers_and_record(self, record: TrackingRecord, kept_ids: Container[int]) -> None:
+    async def _delete_ledgers_and_record(self, record: TrackingRecord, kept_ids: Container[int | None]) -> None:
         """Delete a record's ledgers apart from `kept_ids`, and then the record."""
         tracked = await _tracked_ledgers(self._tree, record)
         for ledger_id, check in tracked.items():
