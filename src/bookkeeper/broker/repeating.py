@@ -19,14 +19,22 @@ async def repeat(what: str, step: Callable[[], Awaitable[object]], interval: flo
     """Run `step` until cancelled, `interval` seconds apart. After an error, back off. `what` names it in the log."""
     pauses = Pauses(RETRY)
     while True:
-        pause = pauses.next()  # count a failure in advance, so that unexpected errors are followed by a pause too
-        with guarded(what):  # logs an unexpected error, so that the loop continues
-            try:
-                await step()
-                pauses.reset()
-                pause = 0.0
-            except BookKeeperError as error:
-                is_power_of_two = pauses.failures.bit_count() == 1
-                if is_power_of_two:  # log rarely, because a thousand partitions may be failing
-                    log.warning("%s failed (attempt %d) and will be retried: %s", what, pauses.failures, error)
-        await asyncio.sleep(max(pause, interval))
+        succeeded = await _attempt(what, step, attempt=pauses.failures + 1)
+        if succeeded:
+            pauses.reset()
+            await asyncio.sleep(interval)
+        else:
+            await asyncio.sleep(max(pauses.next(), interval))  # `next` counts the failure, so the pauses grow
+
+
+async def _attempt(what: str, step: Callable[[], Awaitable[object]], attempt: int) -> bool:
+    """Run `step` once, and return whether it succeeded. `attempt` counts from 1 since the last success."""
+    with guarded(what):  # logs and suppresses an unexpected error
+        try:
+            await step()
+            return True
+        except BookKeeperError as error:
+            is_power_of_two = attempt.bit_count() == 1
+            if is_power_of_two:  # log rarely, because a thousand partitions may be failing
+                log.warning("%s failed (attempt %d) and will be retried: %s", what, attempt, error)
+    return False

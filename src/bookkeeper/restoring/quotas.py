@@ -20,7 +20,8 @@ async def restore_quotas(
 ) -> None:
     """Repeat the changes of a namespace's quotas that the backup lacks, and say so in `notes`.
 
-    Unless the receipts are `trusted`, only report the changes there, because a forged quota could stop any client.
+    `trusted` says that no receipt can be missing or forged. Otherwise the changes are not made, because a forged quota
+    could stop any client. They are only listed in `notes.doubts`, for the operator to verify.
     """
     stored = QuotaList(namespace)
     changes = _changes_since_backup(labels, baseline, stored.path)
@@ -30,7 +31,7 @@ async def restore_quotas(
         notes.doubts.update(_doubt(namespace, key, limit) for key, limit in changes.items())
         return
     for key, limit in changes.items():
-        check_quota(key, limit)
+        check_quota(key, limit)  # raises for an invalid quota in a receipt, before any is stored
     await stored.change(changes)
     notes.repeated.add(f"changed the quotas of {namespace.path}")
 

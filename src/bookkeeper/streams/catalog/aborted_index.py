@@ -57,7 +57,7 @@ class StoredAbortedIndex:
         self._paths = paths
         self._check_identity = check_identity
         self._mark_path: str | None = None
-        """The path of the stream's truncation mark, which exists only as long as this stream does."""
+        """The path of the stream's truncation mark, which exists only as long as this stream does. See `_find_mark`."""
 
     def page_path(self, number: int) -> str:
         return f"{self._paths.aborted}/{number}"
@@ -103,12 +103,14 @@ class StoredAbortedIndex:
         """
 
         async def update(tx: TreeTransaction) -> None:
-            if self._mark_path is not None:  # known after the first write
-                # Read in one request all that the commit needs. That includes the head, as the parent of a new page.
+            if self._mark_path is not None:
+                # An earlier write has found the mark, so one request can read all that the commit needs. That includes
+                # the head, as the parent of a new page.
                 await tx.prefetch([path, self._paths.aborted, self._mark_path])
             node = await tx.get(path)
             data = change(node)
-            if node is not None and node.data == data:
+            is_unchanged = node is not None and node.data == data
+            if is_unchanged:
                 return
             mark_path = await self._find_mark()
             await require_incarnation(tx, self._paths, mark_path)
@@ -117,7 +119,7 @@ class StoredAbortedIndex:
         await transact(self._tree, update)
 
     async def _find_mark(self) -> str:
-        """Return the path of the truncation mark of the stream that this index was opened for."""
+        """Return the path of the truncation mark of the stream that this index was opened for, and remember it."""
         if self._mark_path is None:
             mark = await load_mark(self._tree, self._paths)
             await self._check_identity()  # the mark was found by the stream's name, which another may have taken

@@ -48,14 +48,15 @@ class TrackingRecord(NamedTuple):
     grace: int = 0
     """How many milliseconds the replaced ledgers stay, for readers that still use them."""
 
-    def seconds_left(self, now_ms: int, grace: float | None) -> float:
-        """Return the seconds until the ledgers may be deleted, which is 0 or less once they may.
+    def seconds_left(self, now_ms: int, grace_override: float | None) -> float:
+        """Return the seconds until replaced or unused ledgers may be deleted, which is 0 or less once they may.
 
-        `grace` is a grace period in seconds that overrides the stored one. For a draft, use `draft_seconds_left`.
+        `grace_override` is a grace period in seconds that applies instead of the stored one.
         """
-        if self.kind != REPLACED:  # no segment has used the ledger, so it has no readers
+        assert self.kind != DRAFT, "a draft expires by its heartbeat: use `CompactionLedgers.draft_seconds_left`"
+        if self.kind == UNUSED:  # no segment has used the ledger, so it has no readers
             return 0.0
-        grace_seconds = self.grace / 1000 if grace is None else grace
+        grace_seconds = self.grace / 1000 if grace_override is None else grace_override
         if grace_seconds == 0:  # even if the stored time is ahead of this clock
             return 0.0
         elapsed_seconds = (now_ms - self.time) / 1000
@@ -124,20 +125,16 @@ class CompactionLedgers:
     # --- the changes of a compaction ---
 
     async def allow_compaction(self, tx: TreeTransaction) -> None:
-        """Let a compaction's transaction commit only while nobody deletes the stream. Raises `Overtaken` otherwise.
+        """Prepare a transaction of a compaction. Raises `Overtaken` if a client is deleting the stream.
 
-        A deleting client stores the path of its lock member in the directory `compaction` (`stop_compactions`).
+        The stream's first compaction creates the directory `compaction` here. It then stays, and tells other clients
+        that the stream may have compacted segments (`SegmentStore.was_compacted`).
         """
-        directory = await tx.get(self._paths.compaction)  # makes the commit fail if a deletion begins after this read
-        if directory is None:  # the first compaction creates it, and so shows that the stream may be compacted
+        # A deletion begins by writing this record (`stop_compactions`). So one that begins later fails the commit.
+        directory = await tx.get(self._paths.compaction)
+        if directory is None:
             tx.make(self._paths.compaction)
-            return
-        deleter_lock_member = directory.data.decode()
-        if not deleter_lock_member:
-            return
-        # A deletion that has failed leaves the path behind, but its lock member is gone.
-        is_deleter_active = await tx.peek(deleter_lock_member) is not None
-        if is_deleter_active:
+        elif await _is_deleter_active(tx, lock_member=directory.data.decode()):
             raise Overtaken("it is being deleted")
 
     def add_draft(
@@ -180,17 +177,18 @@ class CompactionLedgers:
     # --- deleting the ledgers ---
 
     async def draft_seconds_left(
-        self, record: TrackingRecord, segments: Sequence[SegmentMetadata], now_ms: int, grace: float
+        self, record: TrackingRecord, segments: Sequence[SegmentMetadata], now_ms: int, max_silence: float
     ) -> float:
-        """Return the seconds until a draft counts as abandoned, which is `grace` seconds after its last heartbeat.
+        """Return the seconds until a draft may be deleted, which is 0 or less once it may.
 
-        The result is 0 or less if it may be deleted now. That is also so once the segment that it copies is not among
-        the stream's current `segments`. The result is infinite if there is no draft to delete any more.
+        - A draft is abandoned `max_silence` seconds after its last heartbeat.
+        - It is useless at once if the segment that it copies is not among the stream's current `segments`.
+        - If its record is gone, there is nothing to delete, and the result is infinite.
         """
         node = await self._tree.get(record.path, fresh=True)
         if node is None:  # it was committed or discarded after it was listed
             return math.inf
-        if grace == 0:  # even if the heartbeat is ahead of this clock
+        if max_silence == 0:  # even if the heartbeat is ahead of this clock
             return 0.0
         heartbeat_ms, _, encoded_source = node.data.partition(b"\n")
         has_heartbeat = heartbeat_ms.isdigit()
@@ -200,7 +198,7 @@ class CompactionLedgers:
         if not is_source_current:  # the segment that the draft copies has changed or is gone
             return 0.0
         silent_seconds = (now_ms - int(heartbeat_ms)) / 1000
-        return grace - silent_seconds
+        return max_silence - silent_seconds
 
     async def discard(self, ledger_id: int) -> None:
         """Delete a draft's ledger and record, unless the draft was already committed or discarded.
@@ -224,7 +222,7 @@ class CompactionLedgers:
         """Delete the ledgers that a record tracks, and then the record.
 
         `segments` are the stream's current segments, whose ledgers are kept. A segment can use a replaced ledger again,
-        because Java's truncation can write outdated segment metadata back.
+        because Java's truncation can write outdated segment metadata back. Omit them when the whole stream is deleted.
         """
         used_ids = {segment.stored_ledger_id for segment in segments}
         is_uncommitted_draft = record.kind == DRAFT and record.ledger_id not in used_ids
@@ -232,7 +230,7 @@ class CompactionLedgers:
             # A running compaction could still commit the draft. `discard` rules that out before it deletes the ledger.
             await self.discard(record.ledger_id)
         else:
-            # The ledgers are replaced or unused. Or a segment uses the draft's ledger, and only the record is deleted.
+            # No compaction can commit these ledgers any more, so only those that a segment uses must stay.
             await self._delete_ledgers_and_record(record, kept_ids=used_ids)
 
     async def _delete_ledgers_and_record(self, record: TrackingRecord, kept_ids: Container[int | None]) -> None:
@@ -276,6 +274,17 @@ class CompactionLedgers:
             await check_identity()  # after the listing, to prove that these records are not a later stream's
             for record in records:
                 await self.delete(record)
+
+
+async def _is_deleter_active(tx: TreeTransaction, lock_member: str) -> bool:
+    """Return whether the client that has called `stop_compactions` still holds the stream's write lock.
+
+    `lock_member` is the path that it has stored, or is empty if no client has. A failed deletion leaves it behind.
+    """
+    if not lock_member:
+        return False
+    # `peek` adds no check to the commit. None is needed, because another deletion would first store its own path.
+    return await tx.peek(lock_member) is not None
 
 
 def _encode_draft(source: SegmentMetadata, now_ms: int) -> bytes:

@@ -31,6 +31,7 @@ from ...errors import (
     StreamError,
     Unsupported,
 )
+from ...metadata.ledger_metadata import LedgerMetadata
 from ...metadata.transactions import Conflict, TreeTransaction, transact
 from ...metadata.tree import EphemeralNode, Node, RecordTree
 from ...runtime.concurrency import AT_ONCE, gather_bounded
@@ -111,6 +112,11 @@ def _lock_members(records: Mapping[str, Node]) -> list[str]:
     return [path for path, node in records.items() if node.session]
 
 
+def _incarnation(paths: LogPaths, records: Mapping[str, Node]) -> int:
+    """Return a stream's incarnation, which is the id of the store's transaction that created its root."""
+    return records[paths.root].write_id
+
+
 async def _read_segments(tx: TreeTransaction, paths: LogPaths, names: Sequence[str]) -> list[SegmentMetadata]:
     """Return the segments in these records. The commit fails if one of the records changes."""
     await tx.prefetch(paths.segment(name) for name in names)
@@ -135,7 +141,7 @@ async def _read_contents(tx: TreeTransaction, paths: LogPaths, records: Mapping[
         allocated_ledger_id = parse_allocation(records[paths.allocation].data, paths.allocation)
     return StreamContents(
         paths,
-        incarnation=records[paths.root].write_id,
+        incarnation=_incarnation(paths, records),
         record_paths=[*records, *segment_paths],
         segments=await _read_segments(tx, paths, segment_names),
         allocated_ledger_id=allocated_ledger_id,
@@ -166,7 +172,7 @@ async def _read_ledger(ledgers: StreamLedgers, ledger_id: int, segment: SegmentM
     `segment` is the segment that it stores, or None for the ledger that was allocated for the next segment.
     Return None if there is nothing to delete: the ledger is gone, or its metadata shows that it has another use.
     """
-    own_creator_id = ledgers.mark.encode()
+    own_creator_id = ledgers.mark.encode()  # `mark` and `MARK` mean the creator's id, not the truncation mark
     try:
         found = await ledgers.versioned_metadata(ledger_id)
     except NoSuchLedgerOnMetadataError:
@@ -176,9 +182,7 @@ async def _read_ledger(ledgers: StreamLedgers, ledger_id: int, segment: SegmentM
         return _Ledger(ReleasedLedger(ledger_id, own_creator_id, version=None))
 
     metadata = found.value
-    # An application may have reused the id of a deleted ledger, so the metadata must fit the ledger's role.
-    belongs_to_stream = is_unused if segment is None else stores(segment)
-    if not belongs_to_stream(metadata):
+    if not _belongs_to_stream(metadata, segment):
         return None
     creator_id = metadata.custom_metadata.get(MARK, own_creator_id)  # `_prepare` stores ours if there is none
     return _Ledger(
@@ -186,6 +190,14 @@ async def _read_ledger(ledgers: StreamLedgers, ledger_id: int, segment: SegmentM
         needs_fencing=segment is not None and not metadata.closed,
         needs_creator_id=MARK not in metadata.custom_metadata,
     )
+
+
+def _belongs_to_stream(metadata: LedgerMetadata, segment: SegmentMetadata | None) -> bool:
+    """Return whether a ledger is still the stream's, although an application may reuse the id of a deleted ledger."""
+    if segment is None:  # the ledger that was allocated for the next segment must have no entries
+        return is_unused(metadata)
+    is_ledger_of_segment = stores(segment)
+    return is_ledger_of_segment(metadata)
 
 
 async def _delete_records(tx: TreeTransaction, stream: StreamContents, ledgers: Sequence[ReleasedLedger]) -> None:
@@ -252,20 +264,23 @@ class LockedDeletion:
         await transact(self._tree, self._read_records)
 
     async def run(self) -> None:
-        """Delete the stream and its ledgers. Raises `StreamNotFoundError`, and the errors of `check_sole_user`."""
+        """Delete the stream and its ledgers. Raises `StreamNotFoundError`, and the errors of `check_sole_user`.
+
+        Each round is one transaction that deletes up to `step_size` segments, followed by the work on their ledgers.
+        """
         step_size = MAX_SEGMENTS
         is_done = False
-        while not is_done:  # each round prepares ledgers, deletes segments, or halves the step
+        while not is_done:
             try:
                 step = await transact(self._tree, partial(self._delete_next, step_size))
-            except RecordTooLarge:
+            except RecordTooLarge:  # the transaction exceeds the store's limits, so retry with fewer segments
                 if step_size <= 1:
                     raise
                 step_size //= 2
                 continue
             await self._follow_up(step)
             is_done = step.is_last
-        await drop_name(self._tree, self._paths)
+        await drop_name(self._tree, self._paths)  # deletes the directories above the root, if they are now empty
 
     async def _follow_up(self, step: _Step) -> None:
         """Do the work on ledgers that a transaction has left. A step has at most one of the two kinds."""
@@ -290,7 +305,7 @@ class LockedDeletion:
         If some of their ledgers must be prepared first, change nothing and return those.
         """
         records = await self._read_records(tx)
-        incarnation = records[self._paths.root].write_id
+        incarnation = _incarnation(self._paths, records)
         # Whoever replaces a segment's ledger also writes the truncation mark. Reading the mark makes this commit fail
         # then, so that it cannot release the old ledger and leak the new one.
         await tx.get(self._paths.truncation(incarnation))
@@ -473,36 +488,39 @@ def _stream_directories(paths: LogPaths) -> list[str]:
 
 
 async def _contents_if_idle(tx: TreeTransaction, paths: LogPaths) -> StreamContents | None:
-    """Read a stream, or return None if its records show that deleting it needs its lock.
-
-    That is so if it is in use, damaged or being renamed. It is also so if one transaction cannot do the job, because
-    the stream is too large, or has compaction's ledgers or an index of offloaded files, which must be deleted first.
-    """
-    # These checks need only prefetched records, so they come before the read of all records.
-    is_long = count_segments(await tx.children(paths.segments)) > MAX_SEGMENTS
-    has_compaction_ledgers = bool(await tx.children(paths.compaction))
-    version = await tx.peek(paths.version)
-    has_usual_version = version is not None and version.data == LAYOUT_VERSION  # a rename stores other data there
-    if is_long or has_compaction_ledgers or not has_usual_version:
+    """Read a stream, or return None if its records show that deleting it needs its lock."""
+    if not await _may_be_idle(tx, paths):
         return None
 
     records = await read_subtree(tx, paths)
     is_in_use = bool(_lock_members(records))
-    has_many_records = len(records) > MAX_SEGMENTS
-    if is_in_use or has_many_records:
+    is_too_large = len(records) > MAX_SEGMENTS  # the limit of one transaction applies to its other records too
+    if is_in_use or is_too_large:
         return None
-
-    incarnation = records[paths.root].write_id
-    # Without a lock, only the deletion of the mark keeps the commit from hitting a later stream of this name.
-    lacks_truncation_mark = await tx.peek(paths.truncation(incarnation)) is None
-    is_offloaded = await tx.peek(paths.offload(incarnation)) is not None
-    if lacks_truncation_mark or is_offloaded:
+    if await _external_records_need_lock(tx, paths, _incarnation(paths, records)):
         return None
 
     try:
         return await _read_contents(tx, paths, records)
     except (StreamError, Unsupported):
-        return None  # the deletion under the lock reports the damage for this stream alone
+        return None  # a record is damaged, which the deletion under the lock reports for this stream alone
+
+
+async def _may_be_idle(tx: TreeTransaction, paths: LogPaths) -> bool:
+    """Return False if the prefetched records already rule a stream out, which saves reading all its records."""
+    is_long = count_segments(await tx.children(paths.segments)) > MAX_SEGMENTS
+    has_compaction_ledgers = bool(await tx.children(paths.compaction))  # they must be deleted before the stream
+    version = await tx.peek(paths.version)
+    has_usual_version = version is not None and version.data == LAYOUT_VERSION  # a rename stores other data there
+    return has_usual_version and not is_long and not has_compaction_ledgers
+
+
+async def _external_records_need_lock(tx: TreeTransaction, paths: LogPaths, incarnation: int) -> bool:
+    """Return whether a stream lacks its truncation mark, or has an index of offloaded files."""
+    # Without a lock, only the deletion of the mark keeps the commit from hitting a later stream of this name.
+    lacks_truncation_mark = await tx.peek(paths.truncation(incarnation)) is None
+    has_offload_index = await tx.peek(paths.offload(incarnation)) is not None  # it must be deleted before the stream
+    return lacks_truncation_mark or has_offload_index
 
 
 def _released_paths(streams: Collection[StreamContents]) -> list[str]:

@@ -92,19 +92,22 @@ class RecordedLedgers:
         return ledger
 
     async def _create_with_id(self, ledger_id: int) -> LedgerWriter | None:
-        """Like `create`, but return None if this id is taken, by another intent or by an existing ledger."""
+        """Like `create`, but return None if this id is taken, by another intent or by an existing ledger.
+
+        After a failure, the new intent is deleted only if this call has certainly created no ledger. After other
+        errors, such as a lost response, the ledger may exist, and maintenance needs the intent to find it.
+        """
         creator_id = self._ledgers.mark  # `create_marked` stores it in the ledger's metadata too
         try:
             await create_new(self._tree, self._path(ledger_id), self._encode_intent(creator_id))
-        except RecordExists:
+        except RecordExists:  # another intent has this id
             return None
         try:
             return await self._ledgers.create_marked(ledger_id)
-        except LedgerExistError:
+        except LedgerExistError:  # another client's ledger has this id
             await self._forget(ledger_id)
             return None
-        except (NotEnoughBookiesError, IncorrectParameterError):
-            # No ledger was created. After any other error it may exist, so its intent must stay.
+        except (NotEnoughBookiesError, IncorrectParameterError):  # refused before a ledger was created
             await self._forget(ledger_id)
             raise
 

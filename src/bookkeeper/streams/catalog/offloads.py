@@ -66,7 +66,8 @@ async def create_index(tree: RecordTree, paths: LogPaths, incarnation: int) -> N
 async def add_copy(tree: RecordTree, paths: LogPaths, incarnation: int, copy: Offloaded) -> None:
     """Record the file that an offload job has written for a segment. Idempotent.
 
-    Raises `SegmentTruncatedError`; `StreamConflictError` if the segment has another file, or the stream was recreated.
+    `incarnation` is the stream's from when the job began. Raises `SegmentTruncatedError` if the segment was truncated
+    since. Raises `StreamConflictError` if the stream was recreated, or the segment has another file.
     """
     path = copy_path(paths, incarnation, copy.segment.number)
 
@@ -80,8 +81,9 @@ async def add_copy(tree: RecordTree, paths: LogPaths, incarnation: int, copy: Of
         is_segment_truncated = copy.segment.number < mark.before.segment
         if is_segment_truncated:
             raise SegmentTruncatedError(f"stream {paths.name} was truncated during the offload; run it again")
-        # Truncating a later segment that has no copy would leave a gap between this copy and the rest of the stream.
-        # Retention avoids that only for copies that it has seen, so a run that has already read the index must retry.
+        # Once a stream has copies, retention must not truncate a later segment that has none, because that would leave
+        # a gap after the copies. A run of retention that has already read the index does not know of this copy.
+        # Raising the mark's version fails that run's commit, so that it reads the index again.
         raise_mark_version(tx, mark)
         tx.put(path, encode_offloaded(copy))
 

@@ -64,13 +64,14 @@ async def page_oldest(tree: RecordTree, paths: LogPaths, names: Sequence[str], a
 
     Stops if other clients keep changing these segments. The next call continues the work.
     """
-    numbers = _pageable_numbers(names)[: added + BACKLOG_PER_CALL]
+    max_segments = added + BACKLOG_PER_CALL
+    numbers = _pageable_numbers(names)[:max_segments]
     full_pages = len(numbers) // PAGE_SEGMENTS
     for page in range(full_pages):
         first = numbers[page * PAGE_SEGMENTS]
         try:
             was_moved = await transact(tree, partial(_move_into_page, tree, paths, first))
-        except (RecordRefused, StreamConflictError):
+        except (RecordRefused, StreamConflictError):  # `transact` has given up retrying
             return
         if not was_moved:  # `names` is outdated
             return
@@ -93,8 +94,9 @@ async def _move_into_page(tree: RecordTree, paths: LogPaths, first: int, tx: Tre
 
     Nothing is moved if some of them no longer have their own record.
 
-    A truncation first writes the mark, and then flags the segments. So the mark is read first and applied here, and
-    the commit checks only its version: the segments need not be read through `tx`.
+    The commit does not check the segments' versions, and yet cannot undo a concurrent truncation. That writes the mark
+    before it flags any segment. If it did so before the mark is read here, the page gets its flags from the mark. If it
+    does so later, the commit fails, because it checks the mark's version.
     """
     mark = await load_mark(tree, paths)
     numbers = range(first, first + PAGE_SEGMENTS)

@@ -110,11 +110,12 @@ class Receipts:
     async def around(self, label: Label, pin: Sequence[str] = ()) -> AsyncIterator[None]:
         """Store a receipt for the transaction that the block commits.
 
-        The label is stored before the block runs, and is confirmed only if the block succeeds. The receipt is as
-        durable as the ledgers in the label. A `BKError`, even from the block, is raised as `ServiceUnavailable` if
-        repeating the call may help.
+        The label is stored before the block runs, and is confirmed only if the block succeeds.
 
-        - `pin`: a record's path and a text. The receipt does not expire while the record contains that text.
+        `pin` is empty, or has two items: a record's path and a text. The receipt then does not expire while that record
+        contains the text.
+
+        A `BKError`, even from the block, is raised as `ServiceUnavailable` if repeating the call may help.
         """
         try:
             receipt = await self.open(published=label.ledgers, pin=pin)
@@ -145,30 +146,34 @@ class Receipts:
         """
         period = await self._current_period()
         creator_id = self._ledgers.mark
-        data = "\n".join([creator_id, *pin]).encode()
+        record_data = "\n".join([creator_id, *pin]).encode()  # `_delete_unless_pinned` reads these lines
         receipt = None
         if reserved is not None:
-            receipt = await self._open_with_id(period, reserved, data, published)
-        while receipt is None:  # ends at the first id that no application has chosen for a ledger of its own
-            receipt = await self._open_with_id(period, await self._ledgers.reserve_id(), data, published)
+            receipt = await self._open_with_id(period, reserved, record_data, published)
+        while receipt is None:  # an application may have chosen the id for a ledger of its own, so try the next
+            receipt = await self._open_with_id(period, await self._ledgers.reserve_id(), record_data, published)
         return receipt
 
     async def _open_with_id(
-        self, period: int, ledger_id: int, data: bytes, published: Sequence[LedgerLabel]
+        self, period: int, ledger_id: int, record_data: bytes, published: Sequence[LedgerLabel]
     ) -> Receipt | None:
-        """Create a receipt's record with this data, and then its ledger. Return None if the ledger's id is taken."""
+        """Create a receipt's record, and then its ledger. Return None if the ledger's id is taken.
+
+        The record comes first, so that a crash cannot leak the ledger.
+        """
+        registering = self._register(period, ledger_id, record_data)
+        choosing_quorums = self._quorums(published)
         try:
-            # The record precedes the ledger, so that a crash cannot leak the ledger.
-            registering = self._register(period, ledger_id, data)
-            choosing_quorums = self._quorums(published)
             write_quorum, ack_quorum = await overlapped(registering, choosing_quorums)  # runs both at once
-            receipt_ledgers = self._ledgers.for_receipts(RECEIPT_KEY, write_quorum, ack_quorum)
-            ledger = await receipt_ledgers.create_marked(ledger_id)
         except RecordExists:  # another receipt has this id
             return None
+
+        receipt_ledgers = self._ledgers.for_receipts(RECEIPT_KEY, write_quorum, ack_quorum)
+        try:
+            ledger = await receipt_ledgers.create_marked(ledger_id)  # its metadata gets the key and the creator's id
         except LedgerExistError:
-            # Another client's ledger has this id. The new record can stay until it expires, because expiry deletes
-            # only a ledger that has the creator's id in the record.
+            # Another client's ledger has this id. The new record can stay until it expires. Expiry will keep that
+            # ledger, because its creator's id differs from the one in the record.
             return None
         return Receipt(self._ledgers, ledger, f"{period}/{ledger_id}")
 
@@ -225,8 +230,9 @@ class Receipts:
         await self._delete_unless_pinned(int(period), int(ledger_id), current_period=int(period))
 
     async def expire(self, max_periods: int | None = None) -> None:
-        """Delete the receipts that a restore no longer needs, and the ledgers of deleted streams. Only logs a failure.
+        """Delete the receipts that a restore no longer needs. Only logs a failure.
 
+        The ledgers of deleted streams are listed as period 0, which is always old enough, so they are deleted too.
         `max_periods` limits the work to that many of the oldest periods. None means all that have expired.
         """
         try:

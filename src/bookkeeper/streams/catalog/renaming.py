@@ -45,20 +45,24 @@ class Renaming:
 
         Raises `StreamNotFoundError`, `StreamExistsError`, and `LockError` if another client uses the stream.
         """
+        await self._move_stream()
+        # The old name's directories may be empty now. But after renaming `a` to `a/b`, they hold the new stream.
+        is_nested_in_old_name = self._target.top.startswith(f"{self._source.top}/")
+        if not is_nested_in_old_name:
+            await drop_name(self._tree, self._source)
+
+    async def _move_stream(self) -> None:
+        """Move all records: in one transaction if they fit, and otherwise in steps, which may have begun earlier."""
         version = await self._tree.get(self._source.version, fresh=True)
         was_interrupted = version is not None and version.data == self._both_names
         if was_interrupted:
             await self._finish_in_steps()
-        else:
-            try:
-                await transact(self._tree, self._rename_at_once)
-            except RecordTooLarge:
-                await transact(self._tree, self._begin_steps)
-                await self._finish_in_steps()
-
-        is_nested_in_old_name = self._target.top.startswith(f"{self._source.top}/")
-        if not is_nested_in_old_name:  # after renaming `a` to `a/b`, the old name is the new one's directory
-            await drop_name(self._tree, self._source)
+            return
+        try:
+            await transact(self._tree, self._rename_at_once)
+        except RecordTooLarge:  # the transaction exceeds the store's limits, and has changed nothing
+            await transact(self._tree, self._begin_steps)
+            await self._finish_in_steps()
 
     async def _rename_at_once(self, tx: TreeTransaction) -> None:
         """Move the whole stream in one transaction. `_move_other_records` checks that nobody else uses it."""

@@ -83,7 +83,11 @@ def replace_segments(
     *,
     as_pages: bool,
 ) -> None:
-    """Delete segment records, and store consecutive completed segments instead, in pages or each in its own record."""
+    """Delete segment records, and store consecutive completed segments instead, in pages or each in its own record.
+
+    `as_pages` is for segments that are compacted, or that were in a page. A new record may have an old one's name, so
+    this uses `tx.include`, which keeps the deletions before the creations.
+    """
     for name in old_names:
         tx.include(Delete(paths.segment(name)))
     if as_pages:
@@ -139,7 +143,8 @@ async def restore_marker(tree: RecordTree, sink_path: str, marker: Marker) -> No
 async def restore_run(tree: RecordTree, run: Run, parts: Sequence[bytes]) -> None:
     """Recreate the staging run of a publish that takes several transactions, so that any client can finish it.
 
-    Each of `parts` holds the encoded segments that one of those transactions appends.
+    Each of `parts` holds the encoded segments that one of those transactions appends. The run's record is stored first,
+    and then each part below it, in a commit of its own because together they can exceed the store's limits.
     """
 
     async def store(tx: TreeTransaction) -> None:

@@ -58,13 +58,18 @@ def overwrite(tx: TreeTransaction, paths: LogPaths, mark: Mark, records: Segment
     The existing segments must be completed. Raises `Unsupported` if their format cannot be truncated.
     """
     before = DLSN(first_new, 0, 0)
+    _require_truncatable(paths, records, before)
+    store_mark(tx, mark.overwritten(first_new))
+    for new_record in _flagged_records(paths, records, before):
+        tx.include(Delete(new_record.path), new_record)
+
+
+def _require_truncatable(paths: LogPaths, records: SegmentsByRecord, before: DLSN) -> None:
+    """Raise `Unsupported` unless a truncation before this position would flag every segment as wholly truncated."""
     for segments in records.values():
         flagged = marked(segments, before)  # returns a segment unchanged if its format is too old to have the flag
         if any(segment.truncation is not Truncation.TRUNCATED for segment in flagged):
             raise Unsupported(f"stream {paths.name} has segments of old writers, which cannot be truncated")
-    store_mark(tx, mark.overwritten(first_new))
-    for new_record in _flagged_records(paths, records, before):
-        tx.include(Delete(new_record.path), new_record)
 
 
 def _flagged_records(paths: LogPaths, records: SegmentsByRecord, before: DLSN) -> Iterator[Create]:
