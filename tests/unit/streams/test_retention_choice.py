@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from bookkeeper.errors import ConfigurationError
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.formats.segment import SegmentMetadata, Truncation, decode_segment, encode_segment
-from bookkeeper.streams.formats.truncation import marks
+from bookkeeper.streams.formats.truncation import flag_changes
 from bookkeeper.streams.retention.choice import RetentionMode, RetentionPolicy, attainable, cut, deletable, expired
 
 
@@ -34,7 +34,7 @@ POSITIONS = st.builds(DLSN, st.integers(0, 12), st.integers(0, 4), st.integers(0
 
 
 def truncated(segments: list[SegmentMetadata], before: DLSN) -> list[SegmentMetadata]:
-    changes = dict(marks(segments, before))
+    changes = dict(flag_changes(segments, before))
     return [changes.get(segment, segment) for segment in segments]
 
 
@@ -72,7 +72,7 @@ def begins(segment: SegmentMetadata) -> DLSN | None:
 
 @given(streams(), POSITIONS)
 def test_marking_is_idempotent(segments: list[SegmentMetadata], before: DLSN) -> None:
-    assert marks(truncated(segments, before), before) == []
+    assert flag_changes(truncated(segments, before), before) == []
 
 
 @given(streams(), POSITIONS)
@@ -82,12 +82,12 @@ def test_open_and_future_segments_are_never_truncated(segments: list[SegmentMeta
         next((s.number for s in segments if not s.completed), segments[-1].number + 1 if segments else 1), 0, 0
     )
     assert end <= open_or_new
-    assert all(old.completed for old, _ in marks(segments, DLSN(99, 0, 0)))
+    assert all(old.completed for old, _ in flag_changes(segments, DLSN(99, 0, 0)))
 
 
 @given(streams(), POSITIONS)
 def test_marks_can_be_stored(segments: list[SegmentMetadata], before: DLSN) -> None:
-    for _, new in marks(segments, before):
+    for _, new in flag_changes(segments, before):
         assert decode_segment(encode_segment(new)) == new
 
 
@@ -96,8 +96,10 @@ def test_old_segments_are_marked_as_far_as_their_format_goes(version: int) -> No
     segment = SegmentMetadata(
         ledger_id=1, first_txid=1, number=version - 1, version=version, completed=True, last_entry=5, last_slot=0
     )
-    assert marks([segment], DLSN(1, 3, 0)) == []
-    assert [new.truncation for _, new in marks([segment], DLSN(2, 0, 0))] == [Truncation.TRUNCATED] * (version - 1)
+    assert flag_changes([segment], DLSN(1, 3, 0)) == []
+    assert [new.truncation for _, new in flag_changes([segment], DLSN(2, 0, 0))] == [Truncation.TRUNCATED] * (
+        version - 1
+    )
 
 
 @given(streams(), st.integers(0, 7000), st.integers(0, 4), st.integers(1, 4), st.none() | POSITIONS)

@@ -64,7 +64,7 @@ class LogHead:
         max_txid = max(last_txid, self.max_txid)
         changes = [
             *self._completion(number, data),
-            self._write_max_segment(max_segment),  # even if unchanged, so that the commit fails after a takeover
+            self._write_max_segment(max_segment),  # usually unchanged: it is written as the ownership check
             self._write_max_txid(max_txid),
         ]
         await self._commit(changes, max_segment=max_segment, max_txid=max_txid)
@@ -88,14 +88,17 @@ class LogHead:
     async def retract(self, number: int, also: Sequence[Operation] = ()) -> None:
         """Remove an empty segment in progress, so that its number is used again. Raises `NotOwnerError`.
 
-        Only removing the newest segment lowers the stream's highest segment number, so remove several newest first.
-        The operations in `also` commit with the removal. They restore the intent of the ledger, which is unused again.
+        The stream's highest segment number falls only if this segment is the newest. So to free several numbers,
+        remove the newest segment first.
+
+        `also` are operations that commit with the removal. They restore the intent of the segment's ledger: the record
+        that lists it as unused, so that it cannot leak.
         """
         is_newest = number == self.max_segment
         max_segment = self.max_segment - 1 if is_newest else self.max_segment
         changes = [
             Delete(self._paths.segment(inprogress_name(number)), ANY),
-            self._write_max_segment(max_segment),  # even if unchanged, so that the commit fails after a takeover
+            self._write_max_segment(max_segment),  # written even if unchanged, as the ownership check
             *also,
         ]
         await self._commit(changes, max_segment=max_segment)
@@ -126,6 +129,11 @@ class LogHead:
         ]
 
     def _write_max_segment(self, number: int) -> Write:
+        """Return the write of the highest segment number, which is also the ownership check of a change.
+
+        Every change includes it and so raises this record's version. It therefore fails once another owner has made a
+        change since this one last saw the record.
+        """
         return Write(self._paths.segments, encode_number(number), self._max_segment.version)
 
     def _write_max_txid(self, txid: int) -> Write:

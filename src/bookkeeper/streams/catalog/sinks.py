@@ -92,8 +92,9 @@ def fits_one_publish(
 ) -> bool:
     """Return whether one transaction can certainly publish some segments. `stream_names` has the stream of each.
 
-    This measures dummy operations that are at least as large as the real ones. `marker_bytes` is the size of the
-    sink's marker, which also lists the streams of the publish's other parts.
+    A publish that is too large for one transaction is split into parts, whose size is chosen with this test. It
+    measures dummy operations that are at least as large as the real ones. `marker_bytes` is the size of the sink's
+    marker before the first part. Each part writes the marker again, and makes it grow.
     """
     longest_name = max(stream_names, key=lambda name: len(name.encode()))
     longest_path = LogPaths(namespace, longest_name).segment(completed_name(0))
@@ -105,12 +106,11 @@ def fits_one_publish(
         Write(longest_path, bytes(COUNTER_BYTES)),  # the highest segment number
         Write(longest_path, bytes(COUNTER_BYTES)),  # the highest transaction id
     ]
-    segment_count = len(stream_names)
     stream_count = len(set(stream_names))
-    # The marker is written once. Each stream adds `MARKER_BYTES` of room for it to grow, and this write has the first.
-    marker = Write(longest_path, bytes(marker_bytes + MARKER_BYTES))
-    further_room = [Write(longest_path, bytes(MARKER_BYTES))] * (stream_count - 1)
-    return limits.fits([*per_segment * segment_count, *per_stream * stream_count, marker, *further_room])
+    marker_sizes = [MARKER_BYTES] * stream_count  # room for the marker to grow, for each stream
+    marker_sizes[0] += marker_bytes  # and its present size, once
+    for_marker = [Write(longest_path, bytes(size)) for size in marker_sizes]
+    return limits.fits([*per_segment * len(stream_names), *per_stream * stream_count, *for_marker])
 
 
 async def delete_sink(tree: RecordTree, namespace: str, sink: str, expected: Version) -> None:
@@ -143,24 +143,28 @@ async def delete_sink_if_unused(tree: RecordTree, namespace: str, sink: str) -> 
         node = await tx.get(path)
         if node is None:
             return None
-        has_marker = bool(node.data)
-        if not has_marker:
+        if not node.data:  # the sink has no marker
             await _delete_unless_it_has_runs(tx, path)
             return None
-
         marker = decode_marker(node.data, path)
         if not await _are_targets_gone(tx, namespace, marker):
             return None
-        if marker.state is State.PUBLISHING:
-            # A publish of several transactions is unfinished, and can never finish because its streams are gone. The
-            # sink cannot be deleted while it has runs, and clean-up spares the runs that this marker names. So erase
-            # only the marker. Clean-up then deletes the runs, and a later call deletes the sink.
-            tx.put(path, b"")
-            return marker
-        was_deleted = await _delete_unless_it_has_runs(tx, path)
-        return marker if was_deleted else None
+        was_removed = await _remove_obsolete_marker(tx, path, marker)
+        return marker if was_removed else None
 
     return await transact(tree, delete_if_unused)
+
+
+async def _remove_obsolete_marker(tx: TreeTransaction, path: str, marker: Marker) -> bool:
+    """Remove a marker whose targets are gone, if possible with its sink. Return whether the marker is removed."""
+    has_unfinished_publish = marker.state is State.PUBLISHING
+    if not has_unfinished_publish:
+        return await _delete_unless_it_has_runs(tx, path)
+    # That publish can never finish without its streams. Its run keeps the sink from being deleted, and clean-up spares
+    # the run while the marker names it. So erase only the marker: clean-up then deletes the run, and a later call of
+    # `delete_sink_if_unused` deletes the sink.
+    tx.put(path, b"")
+    return True
 
 
 async def _are_targets_gone(tx: TreeTransaction, namespace: str, marker: Marker) -> bool:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import partial
 
 from ...errors import InvalidStreamNameError, RecordRefused, StreamConflictError
@@ -54,51 +55,75 @@ async def drop_name(tree: RecordTree, paths: LogPaths) -> None:
             await delete_each(tree, [Delete(path, node.version)])  # skipped if it has other children
 
 
-async def drop_unused_names(tree: RecordTree, namespace: str) -> list[str]:
-    """Delete all directories without a stream below them. Return the names that were found to have a stream's root.
+@dataclass(slots=True)
+class _Walk:
+    """What a walk through a namespace has found so far."""
 
-    This walks the namespace one level at a time, and then deletes the directories that it has not found in use. One is
-    in use if a reserved record, such as a stream's root, or another application's record is anywhere below it.
+    namespace: str
+    directories: dict[str, Node] = field(default_factory=dict)
+    """The directories of streams by path, parents first."""
+    used_paths: set[str] = field(default_factory=set)
+    """The paths that must stay, because a stream's or another application's record is somewhere below them."""
+    names_with_root: list[str] = field(default_factory=list)
+    """The names that have a stream's root below them."""
+
+    def keep(self, path: str) -> None:
+        """Note that a directory is in use, and so are its ancestors."""
+        self.used_paths.update(_with_ancestors(self.namespace, path))
+
+
+async def drop_unused_names(tree: RecordTree, namespace: str) -> list[str]:
+    """Delete all directories that have neither a stream nor another application's record below them.
+
+    Return the names that were found to have a stream's root, which saves `drop_late_subscribers` a walk of its own.
     """
-    directories: dict[str, Node] = {}  # parents first
-    used_paths: set[str] = set()
-    names_with_root = []
+    walk = _Walk(namespace)
     level = [namespace]
     while level:
-        # List this level. A reserved child keeps its ancestors, and the other children may be directories.
-        listings = await gather_bounded(partial(child_names, tree), level, AT_ONCE)
-        children = []
-        for path, names in zip(level, listings, strict=True):
-            children += [f"{path}/{name}" for name in names if not is_reserved(name)]
-            has_metadata = any(is_reserved(name) for name in names)  # such as a stream's root
-            if has_metadata:
-                used_paths.update(_with_ancestors(namespace, path))
-            if layout.STREAM_ROOT in names:
-                names_with_root.append(path.removeprefix(f"{namespace}/"))
+        children = await _list_level(tree, level, walk)
+        level = await _enter_directories(tree, children, walk)
 
-        # Descend into those that are directories. The rest are another application's, and keep their ancestors too.
-        own_directories = await _own_directories(tree, namespace, children)
-        foreign_paths = set(children).difference(own_directories)  # neither entered nor deleted
-        for path in foreign_paths:
-            used_paths.update(_with_ancestors(namespace, parent_of(path)))
-        directories |= own_directories
-        level = list(own_directories)
+    unused_paths = [path for path in reversed(walk.directories) if path not in walk.used_paths]  # children first
+    await delete_each(tree, [Delete(path, walk.directories[path].version) for path in unused_paths])
+    return walk.names_with_root
 
-    unused_paths = [path for path in reversed(directories) if path not in used_paths]  # children first
-    await delete_each(tree, [Delete(path, directories[path].version) for path in unused_paths])
-    return names_with_root
+
+async def _list_level(tree: RecordTree, level: Sequence[str], walk: _Walk) -> list[str]:
+    """List directories, and note in `walk` which hold metadata. Return their children that may be directories too."""
+    listings = await gather_bounded(partial(child_names, tree), level, AT_ONCE)
+    children = []
+    for path, names in zip(level, listings, strict=True):
+        children += [f"{path}/{name}" for name in names if not is_reserved(name)]
+        has_metadata = any(is_reserved(name) for name in names)  # such as a stream's root
+        if has_metadata:
+            walk.keep(path)
+        if layout.STREAM_ROOT in names:
+            walk.names_with_root.append(path.removeprefix(f"{walk.namespace}/"))
+    return children
+
+
+async def _enter_directories(tree: RecordTree, paths: Sequence[str], walk: _Walk) -> list[str]:
+    """Add to `walk` those of these records that are directories of streams, and return their paths.
+
+    The others count as another application's. They are neither entered nor deleted, so their parents must stay.
+    """
+    own_directories = await _own_directories(tree, walk.namespace, paths)
+    walk.directories |= own_directories
+    for foreign_path in set(paths).difference(own_directories):
+        walk.keep(parent_of(foreign_path))
+    return list(own_directories)
 
 
 async def _own_directories(tree: RecordTree, namespace: str, paths: Sequence[str]) -> dict[str, Node]:
     """Read records, and return those that are directories of streams and not another application's records.
 
-    Another application's records may be empty too, such as some in the directory where a BookKeeper cluster keeps its
-    ledgers. So one record with data or a session rules out all its siblings, except directly below the namespace.
+    A record with data or a session is another application's. Its empty siblings probably are too, as in the directory
+    where a BookKeeper cluster keeps its ledgers, so they are left out as well.
     """
     nodes = await tree.get_many(paths)
     found = {path: node for path, node in zip(paths, nodes, strict=True) if node is not None}
     foreign_parents = {parent_of(path) for path, node in found.items() if not _is_directory(node)}
-    foreign_parents.discard(namespace)
+    foreign_parents.discard(namespace)  # or one foreign record at the top would rule out all names of the namespace
     return {
         path: node for path, node in found.items() if _is_directory(node) and parent_of(path) not in foreign_parents
     }

@@ -163,6 +163,7 @@ async def load_stream(tree: RecordTree, paths: LogPaths) -> LogRecords:
         paths.lock,
         paths.read_lock,
     ]
+    # These give the last three fields of `LogRecords`. A stream exists without them.
     optional = [paths.reused, paths.retired, paths.retired_names, paths.topic]
     wanted = required + optional
     nodes = await tree.get_fresh(wanted)
@@ -180,7 +181,7 @@ async def load_stream(tree: RecordTree, paths: LogPaths) -> LogRecords:
         max_segment=Versioned(parse_max_segment(segments.data, paths.segments), segments.version),
         max_txid=Versioned(parse_max_txid(max_txid.data), max_txid.version),
         allocation=Versioned(parse_allocation(allocation.data, paths.allocation), allocation.version),
-        incarnation=found[paths.root].write_id,
+        incarnation=found[paths.root].write_id,  # the id of the store's transaction that created the root
         layout_write_id=found[paths.version].write_id,
         reused=paths.reused in found,
         retired=shows_retired(paths, found.get(paths.retired), found.get(paths.retired_names)),
@@ -194,14 +195,15 @@ async def read_subtree(tx: TreeTransaction, paths: LogPaths) -> dict[str, Node]:
     This includes the members of its locks, and records that the layout does not declare. The result is empty if there
     is no root. The commit does not depend on these records, unless the caller reads them again with `tx.get`.
     """
+    # The layout declares how deep each directory of a stream is, which saves listing records that have no children.
     declared: _LevelsBelow = {directory.below(paths.root): directory.depth for directory in layout.STREAM_DIRECTORIES}
-    declared[paths.segments] = 0  # keeps the walk out of the segments
+    declared[paths.segments] = 0  # as if it had no children, which keeps the walk out of the segments
 
     found = {}
     level: _LevelsBelow = {paths.root: None}
     while level:
-        directories = [path for path, levels_below in level.items() if levels_below != 0]
-        await tx.prefetch(level, directories)  # the rest of this round reads from the cache
+        paths_to_list = [path for path, levels_below in level.items() if levels_below != 0]
+        await tx.prefetch(level, directories=paths_to_list)  # caches the records and listings that this round reads
         for path in level:
             node = await tx.peek(path)
             if node is not None:

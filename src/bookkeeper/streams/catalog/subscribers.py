@@ -127,9 +127,6 @@ class StoredSubscribers:
         """
         path = self._paths.subscriber(subscriber)
         lock_path = self._paths.subscriber_lock(subscriber)
-        data = stored_text(position).encode()
-        # The lock's directory remembers `min_txid` as "POSITION TXID". A minimum of 0 or less would skip no record.
-        lock_data = b"%b %d" % (data, min_txid) if min_txid > 0 else b""
 
         async def store_position(tx: TreeTransaction) -> None:
             lock_checks = [] if lock is None else await lock.guard()  # they fail the commit once the lock is lost
@@ -144,21 +141,24 @@ class StoredSubscribers:
                     f"subscriber {subscriber} of stream {self._paths.name} is not at the expected position"
                 )
 
-            # A first or lower position makes retention keep more, which a restore must not undo. So the change gets a
-            # receipt. `tx.hold` enters the receipt's context now, and leaves it after the commit.
             retains_more_records = stored is None or position < stored
-            if retains_more_records:
-                write_id = 0 if node is None else node.write_id
-                await tx.hold(self._with_receipt(SubscriberChange(subscriber, position, write_id=write_id)))
+            if retains_more_records:  # which a restore must not undo
+                await self._attach_receipt(tx, subscriber, node, position)
             tx.include(*lock_checks)
-            tx.put(path, data)
-
-            # Store `min_txid`, or erase an earlier one. The directory is missing if no reader has taken the lock.
-            lock_directory = await tx.peek(lock_path)
-            if lock_directory is not None and lock_directory.data != lock_data:
-                tx.put(lock_path, lock_data)
+            tx.put(path, stored_text(position).encode())
+            await _store_min_txid(tx, lock_path, position, min_txid)
 
         await transact(self._tree, store_position)
+
+    async def _attach_receipt(
+        self, tx: TreeTransaction, subscriber: str, old: Node | None, position: DLSN | None, *, exists: bool = True
+    ) -> None:
+        """Make the commit of `tx` leave a receipt, from which a restore repeats its change of a subscriber.
+
+        `old` is the subscriber's record before the change. `position` and `exists` describe the subscriber after it.
+        """
+        change = SubscriberChange(subscriber, position, exists, write_id=0 if old is None else old.write_id)
+        await tx.hold(self._with_receipt(change))  # enters the context now, and leaves it after the commit
 
     async def rewind_segment(self, number: int) -> None:
         """Move the subscribers that are in a segment back to its start, before a new segment reuses its number."""
@@ -175,18 +175,30 @@ class StoredSubscribers:
         lock_path = self._paths.subscriber_lock(subscriber)
 
         async def delete_subscriber(tx: TreeTransaction) -> None:
-            await tx.prefetch([path, lock_path], [lock_path])  # both records, and the list of the lock's members
-            node = await tx.peek(path)
+            await tx.prefetch([path, lock_path], directories=[lock_path])
+            node = await tx.peek(path)  # unlike `get`, this lets the commit succeed if the position changes meanwhile
             if node is None:
                 return
-            if await tx.children(lock_path):
+            lock_members = await tx.children(lock_path)
+            if lock_members:
                 raise NotOwnerError(f"subscriber {subscriber} of {self._paths.name} has an open reader")
-            change = SubscriberChange(subscriber, None, exists=False, write_id=node.write_id)
-            await tx.hold(self._with_receipt(change))  # so that a restore repeats the deletion
+            await self._attach_receipt(tx, subscriber, node, position=None, exists=False)
             tx.delete(lock_path)
             tx.delete(path)
 
         await transact(self._tree, delete_subscriber)
+
+
+async def _store_min_txid(tx: TreeTransaction, lock_path: str, position: DLSN, min_txid: int) -> None:
+    """Store "POSITION TXID" as the data of a subscriber's lock directory, or erase that if there is no minimum.
+
+    Nothing is stored if the directory is missing, as it is until a reader has taken the lock.
+    """
+    skips_records = min_txid > 0
+    data = b"%b %d" % (stored_text(position).encode(), min_txid) if skips_records else b""
+    lock_directory = await tx.peek(lock_path)
+    if lock_directory is not None and lock_directory.data != data:
+        tx.put(lock_path, data)
 
 
 def decode_position(node: Node | None) -> DLSN | None:

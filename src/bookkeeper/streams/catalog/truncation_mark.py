@@ -132,10 +132,11 @@ async def load_mark(tree: RecordTree, paths: LogPaths) -> Mark:
 
     async def read_or_create(tx: TreeTransaction) -> Mark | None:
         """Return the mark if it exists. Otherwise create it and return None, because its version is not known yet."""
+        # `peek` adds no check to the commit. Only a creation commits anything, and `_create_mark` has its own checks.
         root = await tx.peek(paths.root)
         if root is None:
             raise paths.not_found()
-        incarnation = root.write_id
+        incarnation = root.write_id  # the id of the store's transaction that created the stream's root
         path = paths.truncation(incarnation)
         node = await tx.peek(path)
         if node is not None:
@@ -176,9 +177,11 @@ async def create_marks(tx: TreeTransaction, streams: Sequence[LogPaths]) -> None
     """Create the missing truncation marks of many streams, skipping those that are gone or being renamed."""
     wanted = []
     for paths in streams:
-        wanted += [paths.root, paths.version, layout.TRUNCATION_MARKS.below(paths.namespace)]
+        marks_directory = layout.TRUNCATION_MARKS.below(paths.namespace)  # the commit creates it if it is missing
+        wanted += [paths.root, paths.version, marks_directory]
     await tx.prefetch(wanted)
     for paths in streams:
+        # `peek` adds no check to the commit, so a stream that is skipped cannot make it fail.
         root = await tx.peek(paths.root)
         version = await tx.peek(paths.version)
         if root is None or version is None:

@@ -8,7 +8,7 @@ from ..dlsn import DLSN
 from .segment import FIRST_NUMBERED, FIRST_WITH_TRUNCATION, SegmentMetadata, Truncation
 
 
-def marks(segments: Sequence[SegmentMetadata], before: DLSN) -> list[tuple[SegmentMetadata, SegmentMetadata]]:
+def flag_changes(segments: Sequence[SegmentMetadata], before: DLSN) -> list[tuple[SegmentMetadata, SegmentMetadata]]:
     """Return the old and new metadata of each segment that truncation before a position changes, oldest first."""
     changes = []
     for segment in segments:
@@ -22,7 +22,7 @@ def marks(segments: Sequence[SegmentMetadata], before: DLSN) -> list[tuple[Segme
 
 def marked(segments: Sequence[SegmentMetadata], before: DLSN) -> list[SegmentMetadata]:
     """Return the metadata of these completed segments, with the records before a position flagged as truncated."""
-    changed = {old.number: new for old, new in marks(segments, before)}
+    changed = {old.number: new for old, new in flag_changes(segments, before)}
     return [changed.get(segment.number, segment) for segment in segments]
 
 
@@ -40,8 +40,11 @@ def _flagged(segment: SegmentMetadata, before: DLSN) -> SegmentMetadata:
     loses_all_records = cut_is_in_later_segment or last_record < before
     if loses_all_records:
         return segment.truncate(before=None)  # None flags the whole segment
-    can_be_partly_truncated = segment.version >= FIRST_WITH_TRUNCATION
+
+    # The cut is within this segment.
+    if segment.version < FIRST_WITH_TRUNCATION:
+        return segment  # this old format has no field for a first position, so it is flagged whole or not at all
     hides_more_records = segment.first < before  # `first` is the first position that is not truncated yet
-    if can_be_partly_truncated and hides_more_records:
+    if hides_more_records:
         return segment.truncate(before)
     return segment

@@ -37,9 +37,18 @@ class StreamsBase:
         *,
         federated: bool = False,
     ) -> None:
+        """Wrap connections that are open already.
+
+        - `client`: the client of the cluster that stores the ledgers.
+        - `tree`, `path`: the metadata store that holds the namespace, and the namespace's path in it.
+        - `replication`: the ensemble size and quorums of new ledgers, or None for those of the stored policies.
+        - `client_id`: the name under which this client holds locks, or None for the host's name.
+        - `federated`: whether DistributedLog has split the namespace into subnamespaces. It is then read-only.
+        """
         self.path = path
         """The namespace's path in its metadata store."""
-        self.context = NamespaceContext(client, tree, path, replication, client_id, federated, self._roller())
+        roll_forward = self._roller()
+        self.context = NamespaceContext(client, tree, path, replication, client_id, federated, roll_forward)
         self._opened = opened
         self._closed = False
 

@@ -12,7 +12,8 @@ from ...errors import (
 )
 from ..compaction.compactor import Compacted
 from ..dlsn import DLSN
-from ..maintenance import Maintained, lead, maintain
+from ..maintenance import Maintained, lead
+from ..maintenance import maintain as maintain_streams
 from ..reading.starts import checked_position
 from ..retention.choice import RetentionPolicy
 from ..retention.truncation import Retained
@@ -54,8 +55,8 @@ class Maintenance(Management):
 
         `policy` defaults to the one stored by `set_policy`. If there is no policy, nothing is deleted.
 
-        Offloaded records expire only if the stored policy's `offloaded_files` is `DELETE`. Otherwise a stream that has
-        any keeps each ledger until it is offloaded too.
+        Offloaded records expire only if the stored policy's `offloaded_files` is `DELETE`. Without that setting, a
+        stream that has offloaded records keeps each ledger until that ledger is offloaded too.
 
         Ages are checked against the bookies' clocks, so nothing expires by age while no bookie responds. If the clock
         of a segment's writer was never verified, the segment's age counts from the first purge that sees it. Raises
@@ -88,9 +89,13 @@ class Maintenance(Management):
         await self.context.defaults.enable_merging()
 
     async def maintain(self, *, orphan_grace: float = GRACE_SECONDS) -> Maintained:
-        """Recover streams whose writer died, apply retention and compaction, and resolve interrupted segment commits.
+        """Run one round of maintenance over all streams of the namespace. Its steps are, in order:
 
-        It also removes the records that deleted streams and topics have left in the metadata store.
+        1. Finish Kafka's overdue transactions.
+        2. Remove the records that deleted streams and topics have left in the metadata store.
+        3. Store the list of archives, the places allowed for offloaded files, if an earlier release has left none.
+        4. Recover the streams whose writer died, and then apply each stream's retention and compaction.
+        5. Finish interrupted calls of `publish_segments`, and delete the ledgers that failed jobs and writers left.
 
         - `orphan_grace`: the minimum seconds between finding a crashed writer's unused ledger and deleting it in a
           later call. If this time is too short, a live writer can fail with `NotOwnerError`, but no record is lost.
@@ -101,10 +106,10 @@ class Maintenance(Management):
             await self._finish_transactions()
         except BookKeeperError as error:  # the remaining steps can still run
             log.warning("could not finish Kafka's overdue transactions: %s", error)
-        await sweep(self.context, self._sweep_topics)  # removes the records of deleted streams and topics
-        await self.context.start_archive_list()  # a namespace of an earlier release lacks the list of allowed archives
+        await sweep(self.context, self._sweep_topics)
+        await self.context.start_archive_list()
         names = [name async for name in self.list(recursive=True)]
-        return await maintain(self.context, names, orphan_grace)
+        return await maintain_streams(self.context, names, orphan_grace)  # steps 4 and 5
 
     async def _finish_transactions(self) -> None:
         """Finish Kafka's overdue transactions. Overridden by `Namespace`, which knows topics."""

@@ -74,6 +74,7 @@ class Management(StreamsBase):
             await self._guards.check_name(name)
         records = await self.context.logs.create(name, exist_ok=exist_ok)
         if row_type is not None:
+            # An empty stream without a schema gets these columns. If it has one, `require_columns` only checks that.
             await self.context.settings(name).change_schema(row_type, require_columns)
         may_reuse_name = records.retired  # an earlier stream with segments may have had this name
         is_surely_new = not exist_ok  # with `exist_ok`, `records` may be those of a stream that existed before
@@ -202,9 +203,8 @@ class Management(StreamsBase):
 
     async def watch(self) -> AsyncGenerator[frozenset[str], None]:
         """Yield the set of top-level stream names, now and after each change. Raises `Unsupported` if federated."""
-        # This changes nothing, but needs the same check as a change: it refuses a federated namespace, whose streams
-        # are in several directories. The watch below covers only one.
-        self.context.check_writable()
+        # The watch below covers one directory, and a federated namespace has its streams in several.
+        self.context.check_writable()  # raises only for a federated namespace
         previous: frozenset[str] | None = None
         async with aclosing(watch_names(self.context.tree, self.path)) as changes:
             async for _ in changes:  # the watch's own names include directories that are no streams, so list again

@@ -16,7 +16,7 @@ from ...errors import (
 )
 from ...runtime.waiting.backoff import Backoff, Pauses
 from ..catalog.paths import LogPaths
-from ..catalog.subscribers import NO_MINIMUM
+from ..catalog.subscribers import NO_MINIMUM, StoredSubscribers
 from ..dlsn import DLSN
 from ..formats.records import END_TXID
 from ..formats.segment import SegmentMetadata
@@ -94,7 +94,7 @@ class WritersAndReaders(Management):
             self._guards.attach(stream, writer)  # on a partition, appends must then meet the topic's rules for records
             return writer
 
-        return Opening(self._retry_as_standby(attempt, lock_timeout), "Namespace.open_writer")
+        return Opening(self._run_attempts(attempt, is_standby=lock_timeout is None), "Namespace.open_writer")
 
     def open_reader(
         self,
@@ -158,23 +158,20 @@ class WritersAndReaders(Management):
                 skip_truncated=skip_truncated,
                 catalog=stream.history,  # all the stream's segments, including offloaded ones
                 skip_lost=skip_lost,
-                abandoned=stream.abandoned() if may_recover else None,
+                abandoned=stream.abandoned() if may_recover else None,  # recovers the last records of a dead writer
             )
             try:
                 if locks is not None:
                     directories = _read_lock_directories(stream.paths, subscriber, exclusive=exclusive)
                     await self._lock_reader(reader, locks, directories, lock_timeout)
-                if subscriber is None:
-                    await reader._resolve()  # converts the start to a position
-                else:
-                    await self._start_subscriber(reader, name, subscriber, resume=start is None)
+                await self._find_start(reader, name, subscriber, has_given_start=start is not None)
             except BaseException:
                 await reader.close()
                 raise
             return reader
 
-        standby_timeout = lock_timeout if needs_locks else 0  # a reader without locks never waits through an outage
-        return Opening(self._retry_as_standby(attempt, standby_timeout), "Namespace.open_reader")
+        is_standby = needs_locks and lock_timeout is None
+        return Opening(self._run_attempts(attempt, is_standby=is_standby), "Namespace.open_reader")
 
     async def _lock_reader(
         self, reader: StreamReader, locks: ReaderLocks, directories: Sequence[str], timeout: float | None
@@ -185,49 +182,31 @@ class WritersAndReaders(Management):
         # A lock regained after a lost session counts only if no restore has removed records already read.
         locks.validate_with(reader._check_history)
 
-    async def _start_subscriber(self, reader: StreamReader, name: str, subscriber: str, *, resume: bool) -> None:
-        """Find the position at which a subscriber's reader starts, and store it for a new subscriber.
-
-        `resume` means that the caller has given no `start`. On entry, `reader.position` is then its `default_start`,
-        and otherwise its `start`. There are three cases:
-
-        - No `start`: the stored position applies. A new subscriber starts at `default_start`, which is stored.
-        - `EARLIEST`: the reader starts at the oldest record. That is stored only if the subscriber has not started.
-        - Any other `start`: nothing is stored, so only the caller's first `ack` moves the subscriber.
-        """
-        subscribers = subscribers_of(self.context, name)
-        start_is_left_unstored = not resume and reader.position != EARLIEST
-        if start_is_left_unstored:
-            await reader._resolve()  # converts the start to a position
-            # Taking the lock may have created the subscriber. Record that, so that a restore creates it too.
-            await subscribers.announce(subscriber)
+    async def _find_start(
+        self, reader: StreamReader, name: str, subscriber: str | None, *, has_given_start: bool
+    ) -> None:
+        """Resolve a reader's start, such as `LATEST` or a time, to a position in the stream `name`."""
+        if subscriber is None:
+            await reader._resolve()
             return
+        subscribers = subscribers_of(self.context, name)
+        if has_given_start:
+            await _start_subscriber_as_given(reader, subscribers, subscriber)
+        else:
+            await _resume_subscriber(reader, subscribers, subscriber)
 
-        stored = await subscribers.position(subscriber)
-        # A subscriber that started at a time or txid which the stream had not reached must still skip earlier records.
-        min_txid = NO_MINIMUM
-        if resume and stored is not None:
-            reader.position = stored
-            min_txid = await subscribers.min_txid(subscriber, stored)
-        await reader._resolve(min_txid)
-        has_not_started = stored is None or stored == EARLIEST
-        if has_not_started:
-            # Store the resolved start now. After a restart, `EARLIEST` or `LATEST` could mean another position.
-            await reader.ack()
-
-    async def _retry_as_standby(self, attempt: Callable[[], Awaitable[T]], lock_timeout: float | None) -> T:
+    async def _run_attempts(self, attempt: Callable[[], Awaitable[T]], *, is_standby: bool) -> T:
         """Return the writer or reader that `attempt` opens.
 
-        A `lock_timeout` of None marks a standby, which waits indefinitely to take over. For it, `attempt` is repeated
-        after errors of the lock or the metadata store. With any other value, there is one attempt.
+        A *standby* waits indefinitely for a lock, in order to take over. For it, `attempt` is repeated after errors of
+        the lock or the metadata store. Any other caller has one attempt.
         """
         pauses = Pauses(STANDBY_BACKOFF)
         while True:
             try:
                 return await attempt()
             except (LockError, MetadataStoreError) as error:
-                waits_indefinitely = lock_timeout is None
-                if not waits_indefinitely or self._closed:
+                if not is_standby or self._closed:
                     raise
                 self.context.ledgers.check_open()  # raises if the client was closed, which ends the wait too
                 log.warning("still waiting for the lock: %s", error)
@@ -278,6 +257,43 @@ class WritersAndReaders(Management):
         methods raise the same errors.
         """
         return await recover_if_writer_died(self.context, name)
+
+
+async def _resume_subscriber(reader: StreamReader, subscribers: StoredSubscribers, subscriber: str) -> None:
+    """Start a reader at its subscriber's stored position. Without one, it stays at its `default_start`."""
+    stored = await subscribers.position(subscriber)
+    min_txid = NO_MINIMUM
+    if stored is not None:
+        reader.position = stored
+        # A subscriber that started at a time or txid which the stream had not reached must still skip earlier records.
+        min_txid = await subscribers.min_txid(subscriber, stored)
+    await reader._resolve(min_txid)
+    await _store_first_position(reader, stored)
+
+
+async def _start_subscriber_as_given(reader: StreamReader, subscribers: StoredSubscribers, subscriber: str) -> None:
+    """Start a subscriber's reader at the caller's `start`, which `reader.position` holds on entry.
+
+    Only `EARLIEST` can become the subscriber's first position. Any other start is left to the caller's first `ack`.
+    """
+    if reader.position == EARLIEST:
+        stored = await subscribers.position(subscriber)
+        await reader._resolve(NO_MINIMUM)
+        await _store_first_position(reader, stored)
+    else:
+        await reader._resolve()
+        # Taking the lock may have created the subscriber. Record that, so that a restore creates it too.
+        await subscribers.announce(subscriber)
+
+
+async def _store_first_position(reader: StreamReader, stored: DLSN | None) -> None:
+    """Store a reader's resolved start, unless its subscriber's `stored` position shows that it has started before.
+
+    This cannot wait for the caller's first `ack`: after a restart, `EARLIEST` or `LATEST` could mean another position.
+    """
+    has_not_started = stored is None or stored == EARLIEST
+    if has_not_started:
+        await reader.ack()  # without an argument, this stores `reader.position`
 
 
 def _retry_seconds(reopen: bool, reopen_timeout: float | None) -> float:

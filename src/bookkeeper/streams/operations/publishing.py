@@ -2,6 +2,9 @@
 
 A *sink* is the name under which a job publishes numbered batches, its *epochs*. The job writes a batch's ledgers in a
 *staging run*, which tracks them so that those of a failed job can be deleted. A *draft* describes one closed ledger.
+
+A job may also give a *query* id, such as that of its Spark query, which tells it from other jobs that use the sink's
+name. A batch's *fingerprint* identifies its input, so that a replay with other data is detected.
 """
 
 from __future__ import annotations
@@ -33,14 +36,14 @@ class Publishing(Policies):
     async def stage(self, sink: str, epoch: int, *, query: str | None = None, run: str | None = None) -> Staging:
         """Start a staging run: a set of ledgers to be appended to streams together, as batch `epoch` of a sink.
 
-        - `query`: identifies the query that owns the sink.
+        - `query`: the id of the job that owns the sink, as in its `PublishKey`.
         - `run`: a unique alphanumeric name; callers that pass the same name join the same run. Default: a random name.
 
         Raises `StagingLostError` if the named run has ended.
         """
         is_named_by_caller = run is not None
         if run is None:
-            run = Publisher(self.context).new_run()
+            run = Publisher(self.context).new_run()  # only a random name: nothing is stored yet
         path = run_path(sink_path(self.path, sink), epoch, run)
         now = await self.context.ledgers.clock.bounds()  # the earliest and the latest that the time can be
         first_heartbeat_ms = now.latest  # an earlier time could make the run look abandoned too soon
@@ -114,19 +117,8 @@ class Publishing(Policies):
         `supersede`), `Unsupported` (old segments that cannot be truncated), `UnsafeOperationError` (unacknowledged
         records without `force`).
         """
-        drafts_by_stream: dict[str, tuple[SegmentDraft, ...]] = {}
-        for given_name, stream_drafts in drafts.items():
-            canonical_name = stream_name(given_name)  # removes a leading slash, and raises for an invalid name
-            if canonical_name in drafts_by_stream:
-                raise IncorrectParameterError(
-                    f"{canonical_name} and /{canonical_name} are the same stream: pass its drafts under one name"
-                )
-            drafts_by_stream[canonical_name] = tuple(stream_drafts)
-        if staging is None or isinstance(staging, str):
-            staging_path = staging
-        else:
-            staging_path = staging.path
-
+        drafts_by_stream = _by_canonical_name(drafts)
+        staging_path = staging if staging is None or isinstance(staging, str) else staging.path
         published = await Publisher(self.context).publish(
             drafts_by_stream,
             key,
@@ -157,3 +149,16 @@ class Publishing(Policies):
         writer holds a target stream for longer than `lock_timeout` seconds.
         """
         return await Collector(self.context, lost_after).collect(lock_timeout)
+
+
+def _by_canonical_name(drafts: Mapping[str, Sequence[SegmentDraft]]) -> dict[str, tuple[SegmentDraft, ...]]:
+    """Key drafts by their stream's name without a leading slash. Raises for an invalid or a repeated name."""
+    drafts_by_stream: dict[str, tuple[SegmentDraft, ...]] = {}
+    for given_name, stream_drafts in drafts.items():
+        canonical_name = stream_name(given_name)
+        if canonical_name in drafts_by_stream:
+            raise IncorrectParameterError(
+                f"{canonical_name} and /{canonical_name} are the same stream: pass its drafts under one name"
+            )
+        drafts_by_stream[canonical_name] = tuple(stream_drafts)
+    return drafts_by_stream

@@ -22,7 +22,7 @@ from ..catalog.offloads import Offloaded, decode_offloaded
 from ..catalog.paths import LogPaths
 from ..catalog.truncation_mark import Mark, read_mark
 from ..formats.segment import SegmentMetadata, Truncation
-from ..formats.truncation import marks
+from ..formats.truncation import flag_changes
 from ..segments import windows
 from ..segments.windows import MARGIN, Focus, Window, omits_newer
 
@@ -226,7 +226,7 @@ def _not_hidden(numbers: Sequence[int], mark: Mark | None) -> Sequence[int]:
 
 def _retained(found: list[Offloaded], mark: Mark | None) -> Mapping[int, Offloaded]:
     if mark is not None:
-        cut = {old.number: new for old, new in marks([copy.segment for copy in found], mark.discarded)}
+        cut = {old.number: new for old, new in flag_changes([copy.segment for copy in found], mark.discarded)}
         found = [
             replace(copy, segment=cut[copy.segment.number]) if copy.segment.number in cut else copy
             for copy in found
