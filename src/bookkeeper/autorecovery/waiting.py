@@ -113,10 +113,18 @@ class WaitingLedgers:
             self._on_resume()
 
     async def sweep(self) -> None:
-        """Check a batch of the least recently checked ledgers, and end the wait of those for which something changed.
+        """Check one batch of waiting ledgers, and log how many still wait.
 
         Then pause, unless most of a full batch can now be repaired: that suggests that many more can.
         """
+        findings = await self._resume_changed()
+        self._report()
+        most_are_repairable = findings.count(_Finding.REPAIRABLE) > SWEEP_LEDGERS // 2
+        if not most_are_repairable:
+            await asyncio.sleep(SWEEP_SECONDS)
+
+    async def _resume_changed(self) -> list[_Finding]:
+        """Check the least recently checked ledgers, and end the wait of those that changed. Return all findings."""
         batch = dict(islice(self._causes.items(), SWEEP_LEDGERS))
         for ledger_id in batch:
             self._causes.move_to_end(ledger_id)
@@ -126,10 +134,7 @@ class WaitingLedgers:
             self._causes.pop(ledger_id, None)
         if resumed:
             self._on_resume()
-        self._report()
-        most_are_repairable = findings.count(_Finding.REPAIRABLE) > SWEEP_LEDGERS // 2
-        if not most_are_repairable:
-            await asyncio.sleep(SWEEP_SECONDS)
+        return findings
 
     async def _check(self, ledger_id: int, cause: _Cause) -> _Finding:
         """Find out whether another attempt could do more for a waiting ledger than the last one did."""
@@ -140,12 +145,13 @@ class WaitingLedgers:
         except CorruptMetadata:
             return _Finding.CHANGED  # leave the error to the worker
         available = await self._repair.bookie_cache.available()
-        missing = frozenset(bookies_of(record) - available)
-        last_confirmed = record.last_entry_id if record.closed else cause.last_confirmed
-        all_are_still_missing = cause.missing <= missing
+        missing_now = frozenset(bookies_of(record) - available)
+        all_are_still_missing = cause.missing <= missing_now
         if not all_are_still_missing:
             return _Finding.REPAIRABLE  # a bookie has returned, or another worker has replaced it
-        if await self._can_progress(record, last_confirmed, missing):
+        # Only the bookies know how far an open ledger has grown, and a sweep does not ask them.
+        last_confirmed = record.last_entry_id if record.closed else cause.last_confirmed
+        if await self._can_progress(record, last_confirmed, missing_now):
             return _Finding.REPAIRABLE
         if await self._has_mark_changed(ledger_id, cause, available):
             return _Finding.CHANGED

@@ -104,34 +104,43 @@ class FetchCollector:
     ) -> None:
         self.fetches: dict[Slot, PartitionFetch] = {}
         """The partitions that have changed since the session's last response, or were not idle then."""
+
+        # The broker.
         self._partitions = partitions
         self._traffic = traffic
-        self._session = session
         self._cluster = shared.cluster
         self._cache = shared.cache
         self._pool = shared.responses
+        """The memory for responses. `_size` and `_reserved` are charged to it until `run` ends."""
         self._now = shared.runtime.now
+
+        # The request.
+        self._session = session
         self._access = request.access
         self._version = request.version
         self._read_committed = request.body["isolation_level"] == READ_COMMITTED
 
+        # The size of the response.
         self._min_bytes = request.body["min_bytes"]
         """Drops to 0 once the response should not wait for more, because available records did not fit."""
-        connection_limit = max(request.account.max_fetch_bytes(request.max_response_bytes), self._min_bytes)
+        quota_limit = request.account.max_fetch_bytes(request.max_response_bytes)
+        connection_limit = max(quota_limit, self._min_bytes)  # so that the response can still reach `min_bytes`
         self._room = max(min(request.body["max_bytes"], shared.config.fetch_max_bytes, connection_limit), 1)
         """The bytes that the response may still add."""
         self._size = 0
-        """The bytes in the response. Like `_reserved`, they are charged to `_pool`, the memory for responses."""
-        self._reserved = 0
-        """The bytes set aside for this round's reads from the bookies."""
-        self._overbooking = 1
-        """Concurrent reads may reserve this multiple of the room. It grows while partitions turn out to have little."""
+        """The bytes in the response."""
         self._cached_batches = 0
         """The number of batches that the response has taken from the tail cache."""
-        self._first_needs_read = False
-        """Whether the response is empty, and its first partition with records must read them from the bookies. Later
-        partitions then wait, because only the first batch may exceed the limits."""
 
+        # The current round.
+        self._reserved = 0
+        """The bytes set aside for reads from the bookies."""
+        self._overbooking = 1
+        """Concurrent reads may reserve this multiple of the room. It grows while partitions turn out to have little."""
+        self._first_needs_read = False
+        """Whether a partition has missed the cache while the response was empty. See `_add_cached`."""
+
+        # The end of the wait.
         self._has_failed = False
         self._has_expired = False
         self._timer: asyncio.TimerHandle | None = None
@@ -139,9 +148,11 @@ class FetchCollector:
     async def run(self, max_wait: float) -> None:
         """Collect records into `fetches`, in rounds, until the response is complete or `max_wait` seconds have passed.
 
-        The deadline moves in two cases. An empty response waits longer for partitions that are still being opened.
-        And it waits less if a consumer is in a *gap*: only missing offsets follow its position. If no record arrives,
-        that consumer gets a batch that moves it past the gap.
+        The deadline moves in two cases:
+
+        - It is later if the response is empty, and a partition is still being opened.
+        - It is earlier if a consumer is in a *gap*, which means that only missing offsets follow its position. If no
+          record arrives by then, that consumer gets a batch that moves it past the gap.
         """
         wake = self._session.wake  # set when a partition changes, when memory is free again, and by the timer
         deadline = self._now() + max_wait
@@ -170,7 +181,7 @@ class FetchCollector:
         finally:
             assert self._timer is not None
             self._timer.cancel()
-            self._pool.forget(wake.set)
+            self._pool.forget(wake.set)  # `_limit` may have asked for a wake-up
             self._pool.release(self._size + self._reserved)
 
     def requeue(self) -> None:
@@ -187,11 +198,12 @@ class FetchCollector:
                 changed.pop(slot, None)  # added again below, at the end
                 continue
             partition = fetch.partition
-            if partition is None or "error_code" in slot.result:
-                changed[slot] = None
-                continue
-            is_caught_up = slot.wanted["fetch_offset"] == self._readable_end(partition)
-            if not is_caught_up:
+            is_idle = (
+                partition is not None
+                and "error_code" not in slot.result
+                and slot.wanted["fetch_offset"] == self._readable_end(partition)
+            )
+            if not is_idle:
                 changed[slot] = None
         for slot in served:
             changed[slot] = None
@@ -264,38 +276,47 @@ class FetchCollector:
     async def _collect(self) -> None:
         """Add the records that are available now: first from the tail cache, then from the bookies.
 
-        Each pass of the loop reads concurrently, and then adds the results in the request's order. A read reserves
-        room in the response before it knows how much it will find, so one pass may not reach every partition.
+        A read reserves room in the response before it knows how much it will find. So one pass of reads may not reach
+        every partition, and more can follow.
         """
-        fetches = list(self.fetches.values())
         self._first_needs_read = False
         self._overbooking = 1
-        needs_read = await paced(self._add_cached, fetches)
-        to_read = list(compress(fetches, needs_read))
+        unfinished = list(self.fetches.values())
+        needs_read = await paced(self._add_cached, unfinished)
+        to_read = list(compress(unfinished, needs_read))
         while to_read:
-            bytes_per_read = max(self._room // len(to_read), MIN_READ)
-            got_room = await gather_paced(partial(self._read, bytes_per_read), to_read, CONCURRENT_READS)
-            self._first_needs_read = False  # the reads are over, so partitions that were held back may add batches now
-            needs_read = await paced(self._add_read_or_cached, fetches)
+            to_read = await self._read_pass(to_read, unfinished)
+            unfinished = to_read  # the others have nothing more to add in this round
 
-            # Choose the partitions for the next pass. Normally each gets one attempt, so only those remain whose
-            # batches have left the cache during this pass.
-            finished = set(to_read)
-            is_mostly_empty = self._size < self._room  # `_room` is what remains, so less than half is used
-            if any(got_room) and is_mostly_empty:
-                # The reads found far less than they reserved. Retry those that got no room, and run more at once.
-                finished = set(compress(to_read, got_room))
-                self._overbooking *= OVERBOOKING_GROWTH
-            to_read = [fetch for fetch in compress(fetches, needs_read) if fetch not in finished]
-            fetches = to_read  # the others have nothing more to add in this round
+    async def _read_pass(self, to_read: list[PartitionFetch], unfinished: list[PartitionFetch]) -> list[PartitionFetch]:
+        """Read the partitions `to_read` concurrently, and add the results. Return the partitions for another pass.
 
-    def _add_cached(self, fetch: PartitionFetch) -> bool:
+        `unfinished` has all partitions that may still add batches, in the order in which they must. Besides `to_read`,
+        it can have some whose cached batches have waited for these reads.
+        """
+        bytes_per_read = max(self._room // len(to_read), MIN_READ)
+        got_room = await gather_paced(partial(self._read, bytes_per_read), to_read, CONCURRENT_READS)
+        attempted = set(compress(to_read, got_room))
+
+        needs_read = await paced(self._add_read_or_cached, unfinished)
+        unserved = compress(unfinished, needs_read)
+
+        is_mostly_empty = self._size < self._room  # `_room` is what remains, so less than half is used
+        if attempted and is_mostly_empty:
+            # The reads found far less than they reserved. Retry those that got no room, and run more at once.
+            self._overbooking *= OVERBOOKING_GROWTH
+            return [fetch for fetch in unserved if fetch not in attempted]
+        # No retries. Only partitions whose batches have left the cache during this pass have not had their chance.
+        had_chance = set(to_read)
+        return [fetch for fetch in unserved if fetch not in had_chance]
+
+    def _add_cached(self, fetch: PartitionFetch, after_reads: bool = False) -> bool:
         """Add a partition's cached batches to the response. Return whether the partition needs a read from the bookies.
 
         Fails the partition instead if it has stopped, or if the requested records are deleted.
 
-        A cache miss while the response is empty sets `_first_needs_read`, which makes the calls for later partitions
-        add nothing.
+        Only the response's first batch may exceed the limits, and that right belongs to the first partition with
+        records. If that one needs a read, the later ones add nothing until they are called again with `after_reads`.
         """
         partition = fetch.partition
         if partition is None or fetch.error is not None:
@@ -307,7 +328,7 @@ class FetchCollector:
         if not partition_log.loaded:
             return False  # the partition wakes this request once its log is loaded
         readable_end = self._readable_end(partition)
-        self._check_if_at_tail(fetch, readable_end)
+        self._update_tail_status(fetch, readable_end)
         if fetch.offset == partition_log.end:
             return False
         if fetch.offset < partition_log.start:
@@ -322,11 +343,11 @@ class FetchCollector:
                 break
             cached = self._cached_batch(partition, fetch.offset)
             if cached is None:
-                response_is_empty = not self._size
-                self._first_needs_read = response_is_empty
+                if not self._size:
+                    self._first_needs_read = True
                 return True
-            if self._first_needs_read:
-                break  # an earlier partition must add the response's first batch, after its read
+            if self._first_needs_read and not after_reads:
+                break
             batch, next_offset = cached
             size = len(batch)
             exceeds_limit = size > limit and bool(fetch.batches)  # a partition's first batch need only pass `_fits`
@@ -340,11 +361,12 @@ class FetchCollector:
                 self._room = 0  # the response counts as full
         return False
 
-    def _check_if_at_tail(self, fetch: PartitionFetch, end: int) -> None:
-        """Set `fetch.is_at_tail`, which lets it use the memory's reserve, and remember `end` for the next call.
+    def _update_tail_status(self, fetch: PartitionFetch, end: int) -> None:
+        """Set `fetch.is_at_tail` if the consumer has caught up, and store the log's readable `end` in its session.
 
-        A consumer is at the tail if it has reached the end that the previous call saw. The current `end` would be too
-        strict a test, because a busy log grows between two fetches.
+        A consumer has caught up if it asks for the end that its session last saw, or for a later offset. The current
+        `end` would be too strict a test, because a busy log grows between two fetches. The consumer then stays at the
+        tail for the rest of this request, so that it may use the memory's reserve for the records that it waits for.
         """
         previous_end = fetch.slot.known_end
         if previous_end is None:  # the session examines this partition for the first time
@@ -372,7 +394,8 @@ class FetchCollector:
     async def _read(self, max_bytes: int, fetch: PartitionFetch) -> bool:
         """Read up to `max_bytes` of a partition from the bookies into `fetch.read`, or fail the partition.
 
-        Return False if nothing was tried, for lack of room in the response or of memory.
+        Return whether the partition got room for its attempt, whatever the outcome. False means that the response or
+        the memory was full, so that a later pass may try again.
         """
         partition = fetch.partition
         assert partition is not None
@@ -393,9 +416,10 @@ class FetchCollector:
         return True
 
     async def _read_bookies(self, partition: Partition, offset: int, limit: int) -> Batches:
-        """Read up to `limit` bytes of batches. Their memory stays reserved until `_add_read` takes them.
+        """Read up to `limit` bytes of batches, and keep their size reserved until `_add_read` takes them.
 
-        The read itself reserves `limit`, which is exchanged for the real size once that is known.
+        While the read runs, its size is unknown, so it reserves `limit`. It can exceed that by one entry, which is
+        charged to the memory pool but takes no room in the response.
         """
         options = ReadOptions(
             max_bytes=limit,
@@ -404,12 +428,12 @@ class FetchCollector:
             stable=partition.stable.offset if self._read_committed else None,
             markers=self._version >= FIRST_VERSION_WITH_MARKERS,
         )
-        self._pool.take(ENTRY_BYTES)  # a read ends with a whole entry, so it can exceed its limit by that much
+        self._pool.take(ENTRY_BYTES)
         self._reserve(limit)
         try:
             with partition.reads.request():  # lets the partition report an outage if its reads keep failing or hang
                 read = await partition.reader.read(offset, options)
-            self._reserve(sum(map(len, read.batches)))
+            self._reserve(sum(map(len, read.batches)))  # the real size, which replaces `limit`
             return read
         finally:
             self._pool.release(ENTRY_BYTES)
@@ -420,10 +444,7 @@ class FetchCollector:
         if fetch.read is not None:
             self._add_read(fetch)
             return False
-        needs_read = self._add_cached(fetch)
-        # On a cache miss, `_add_cached` may have set this flag to hold back the later partitions. Undo that, because
-        # they have already waited for one pass of reads.
-        self._first_needs_read = False
+        needs_read = self._add_cached(fetch, after_reads=True)
         return needs_read and not fetch.batches  # a partition that has some records is not worth another pass
 
     def _add_read(self, fetch: PartitionFetch) -> None:
@@ -476,17 +497,20 @@ class FetchCollector:
         return partition.stable.offset if self._read_committed else partition.log.end
 
     def _limit(self, fetch: PartitionFetch) -> int:
-        """Return how many bytes a partition may add to the response, by the client's limits and the free memory.
+        """Return how many bytes a partition may add to the response. This is the least of four bounds.
 
-        If no memory is free, the fetch is woken when some is.
+        They are the room left for the partition, the room left in the response, the room that this round's reads have
+        not reserved, and the response's share of the free memory. If no memory is free, this returns 0 and has the
+        request woken when some is.
         """
         free = self._pool.free_with_reserve if fetch.is_at_tail else self._pool.free
         if not free:
             self._pool.notify(self._session.wake.set, may_use_reserve=fetch.is_at_tail)
             return 0
         # A client may stall and so keep its response in memory. A response therefore gets at most half of what would
-        # be free without it: `(free + _size) / 2`, of which it has `_size` already.
-        memory_share = (free - self._size) // 2
+        # be free without it.
+        free_without_response = free + self._size
+        memory_share = free_without_response // 2 - self._size
         if not self._size:  # an empty response must make progress, however little is free
             memory_share = max(memory_share, MIN_RESPONSE)
         unreserved_room = self._room * self._overbooking - self._reserved

@@ -84,8 +84,8 @@ class OffsetApis:
             is_known_epoch = 0 <= epoch <= cluster.highest_epoch
             if not is_known_epoch:
                 return {}  # the fields default to -1, which means that the epoch and its end are undefined
-            # No record is served with a higher epoch than the broker's `current` one, so the search caps them too.
-            next_epoch_start = await partition.log.end_of_epoch(epoch, current=cluster.epoch)
+            highest_record_epoch = cluster.epoch  # a record with a higher epoch is served with this one
+            next_epoch_start = await partition.log.end_of_epoch(epoch, current=highest_record_epoch)
             end_offset = log_end if next_epoch_start is None else next_epoch_start
             return {"leader_epoch": epoch, "end_offset": end_offset}
 

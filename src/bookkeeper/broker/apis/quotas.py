@@ -198,6 +198,11 @@ def _parse_entity(entry: wire.EntryData) -> tuple[str | None, str | None]:
         names[entity_type] = DEFAULT if name is None else name
     user = names.get(USER)
     client_id = names.get(CLIENT_ID)
-    # With a valid kind and no limit, this raises only if the names are invalid or both are missing.
-    check_quota(QuotaKey(user, client_id, KINDS[0]), limit=None)
+    _check_names(user, client_id)
     return user, client_id
+
+
+def _check_names(user: str | None, client_id: str | None) -> None:
+    """Raise `InvalidQuotaError` if an entity has an invalid name, or none at all."""
+    any_valid_kind = KINDS[0]  # `check_quota` takes a whole key, and checks its kind too
+    check_quota(QuotaKey(user, client_id, any_valid_kind), limit=None)

@@ -106,18 +106,22 @@ class Scheduler:
         self._heavy_work = 0.0
 
     def _charge(self, account: Account, seconds: float, now: float) -> None:
-        """Add finished work to its client's totals, and to the round's."""
-        account.request_seconds += seconds
+        """Count a client's finished work in each of the figures that quotas and scheduling use."""
+        account.request_seconds += seconds  # for its quota and the metrics
+
+        # Work by two different clients selects the short slice.
         if account is not self._last_charged:
-            if self._last_charged is not None:  # two clients have worked
+            if self._last_charged is not None:
                 self._shared_until = now + SHARED_SECONDS
             self._last_charged = account
 
+        # The work uses up one of this round's two slices.
         if self._is_light(account):
             self._light_work += seconds
         else:
             self._heavy_work += seconds
 
+        # Recent work decides the order of turns, and which clients are light.
         recent_work = self._recent_work.get(account, 0.0) + seconds
         self._recent_work[account] = recent_work
         if recent_work > self._heaviest_work:
@@ -218,6 +222,10 @@ class _Timed:
         self._work = work
 
     def __await__(self) -> Generator[Any, None, Any]:
+        """Do what `await work` does, but step by step, so that the time between two steps is not charged.
+
+        A step runs the coroutine until it next suspends.
+        """
         error: BaseException | None = None  # what to raise inside the coroutine when it is resumed
         while True:
             previous = self._scheduler.switch(self._account)

@@ -50,7 +50,10 @@ class Controller:
         return bool(changes.topics)
 
     async def _store_leaders(self, tx: TreeTransaction) -> dict[str, list[str]]:
-        """Rebalance the stored topics. Return descriptions of the partitions that move, by topic name."""
+        """Rebalance all stored topics in `tx`, and raise the assignment epoch with them if necessary.
+
+        Returns, for the log, descriptions of the partitions that pass from one broker to another, by topic name.
+        """
         catalog = self._cluster.catalog
         topic_list = catalog.topic_list
         await tx.hold(topic_list.updating)  # a lock, so that this process's own changes of the list do not conflict
@@ -58,9 +61,11 @@ class Controller:
         stored = await topic_list.read_in(tx)
         if not self._cluster.is_controller:  # the role may have passed on during the waits above
             return {}
-        changed = await catalog.assign_in(tx, stored.value, names=stored.value)
+        old_topics = stored.value
+        changed = await catalog.assign_in(tx, old_topics, names=old_topics.keys())
         await topic_list.change_in(tx, stored, changed)
-        moves = {name: describe_moves(stored.value[name], topic) for name, topic in changed.items()}
+        # A changed topic has no moves if its partitions only get their first leaders or leader epochs.
+        moves = {name: describe_moves(old_topics[name], topic) for name, topic in changed.items()}
         return {name: partitions for name, partitions in moves.items() if partitions}
 
     async def finish_topic_operations(self) -> None:

@@ -107,26 +107,28 @@ class LeaderEpoch:
 
     def __init__(self, namespace: Namespace) -> None:
         self.value = 0
-        """The record epoch."""
+        """The highest record epoch that this broker has seen, which it gives to new records and commits."""
         self.assignment = UNKNOWN_EPOCH
-        """The assignment epoch."""
+        """The highest assignment epoch that this broker has seen."""
         self.stored = AssignmentEpoch()
-        """The assignment epoch as last read from the store. A restore can lower it."""
+        """The assignment epoch as last read from the store. Unlike `assignment`, it falls after a restore."""
         self.path = f"{namespace.path}/{DIRECTORY}/epoch"
         self._namespace = namespace
         self._record = _StoredEpochs(namespace.context.tree, self.path, {})
         self._raised = asyncio.Event()
         """Set when this broker has found a higher record epoch in a ledger id, which `publish` must store."""
+
         self._reading = asyncio.Lock()
+        """Held while `catch_up` reads the next ledger id."""
         self._reads_started = 0
         """The reads of `catch_up` are numbered from 1, in the order in which they start."""
         self._reads_done = 0
         """The number of the latest read that has succeeded."""
 
-    def issued(self, ledger_id: int) -> int:
-        """Note that the cluster has issued a ledger id, and return the id's record epoch.
+    def advance_to_ledger(self, ledger_id: int) -> int:
+        """Raise this broker's record epoch to at least that of a ledger id, and return the id's epoch.
 
-        If that is higher than this broker's record epoch, the broker adopts it, and wakes `publish` to store it.
+        A rise wakes `publish`, which stores it for the other brokers.
         """
         epoch = epoch_of(ledger_id)
         if epoch > self.value:
@@ -173,11 +175,12 @@ class LeaderEpoch:
 
         After a restore, this raises the floor, and thus the leader epoch of every partition.
         """
+        # Taken before reading the store: a concurrent read could raise it above `rows`, as if after a restore.
         highest_seen = self.assignment
 
         async def advance(rows: Rows) -> Rows:
             """Return the epochs to store in place of `rows`."""
-            stored = self._observe(rows)
+            stored = self._observe(rows)  # also raises `self.value` to the stored record epoch
             assignment = _past_known_epochs(stored, highest_seen=highest_seen, record_epoch=self.value)
             return {"epoch": self.value, "assignment": assignment.latest, "floor": assignment.floor}
 
@@ -204,7 +207,7 @@ class LeaderEpoch:
     async def _advance_to_next_ledger(self) -> None:
         """Advance the record epoch to that of the next ledger that the cluster will create."""
         driver = self._namespace.client.context.driver
-        self.issued(await driver.next_ledger_id())
+        self.advance_to_ledger(await driver.next_ledger_id())
 
     def _observe(self, rows: Rows) -> AssignmentEpoch:
         """Advance this broker's epochs to at least the stored ones, and return the stored assignment epoch."""

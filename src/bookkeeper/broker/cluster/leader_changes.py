@@ -28,36 +28,41 @@ def plan_leader_changes(
     """
     balanced = assign(topics, brokers)
     old_and_new = [(topics[name], balanced[name]) for name in names if name in balanced]
-    if len(brokers) == 1:
-        # Only a move from another broker counts. A partition's first leader needs no higher epoch here, because no
-        # other broker can have announced that partition to clients.
-        raises_epoch = any(describe_moves(old, new) for old, new in old_and_new)
-    else:
-        raises_epoch = any(old.leaders != new.leaders for old, new in old_and_new)
+    raises_epoch = any(_needs_higher_epoch(old, new, broker_count=len(brokers)) for old, new in old_and_new)
     new_epoch = next_epoch(epoch) if raises_epoch else epoch
 
     changed = {}
     for old, new in old_and_new:
-        updated = with_epochs(old, new, current=epoch, moved=new_epoch)
+        updated = with_epochs(old, new, epoch_before=epoch, epoch_after=new_epoch)
         if updated != old:
             changed[updated.name] = updated
     return LeaderChanges(changed, raises_epoch)
 
 
-def with_epochs(old: Topic, new: Topic, *, current: int, moved: int) -> Topic:
-    """Return `new` with a leader epoch for each partition.
+def _needs_higher_epoch(old: Topic, new: Topic, *, broker_count: int) -> bool:
+    """Return whether the change of a topic's leaders must raise the assignment epoch.
 
-    A partition whose leader differs from that in `old` gets the epoch `moved`. Any other keeps the epoch that clients
-    know, which is `current` if it has no stored one.
+    A partition that moves between brokers always needs that. One that gets its first leader needs it only if there are
+    other brokers, which may have announced it to clients without a leader.
+    """
+    if broker_count == 1:
+        return bool(describe_moves(old, new))  # whether any partition moves
+    return old.leaders != new.leaders
+
+
+def with_epochs(old: Topic, new: Topic, *, epoch_before: int, epoch_after: int) -> Topic:
+    """Return `new` with a leader epoch for each partition, given the assignment epoch before and after the change.
+
+    A partition that keeps its leader also keeps the epoch that clients know.
     """
     epochs = []
     for partition, leader in enumerate(new.leaders):
         if leader != old.leaders[partition]:
-            epochs.append(moved)
+            epochs.append(epoch_after)
         elif partition < len(old.leader_epochs):
             epochs.append(old.leader_epochs[partition])
         else:
-            epochs.append(current)
+            epochs.append(epoch_before)  # without a stored epoch, it was announced with the assignment epoch
     return replace(new, leader_epochs=tuple(epochs))
 
 

@@ -75,7 +75,7 @@ class Registration:
         """
         leader_epoch = self._cluster.leader_epoch
         ledger_id = await self._namespace.context.ledgers.reserve_id()
-        leader_epoch.issued(ledger_id)  # raises the broker's epoch to that of the id
+        leader_epoch.advance_to_ledger(ledger_id)
         await leader_epoch.synchronise()
 
     async def _try_to_register(self) -> bool:
@@ -111,12 +111,16 @@ class Registration:
         log.info("registered again as broker %d", cluster.node_id)
 
     async def _leave_when_ended(self, registration: EphemeralNode) -> None:
-        """Leave once the session is lost, the broker withdraws, or another broker takes its node id."""
+        """Leave once the session is lost, the broker withdraws, or another broker takes its node id.
+
+        If that other broker has this one's addresses too, also wait until it has left.
+        """
         cluster = self._cluster
         stops_serving = cluster.until(lambda: cluster.withdrawn or not cluster.active)
         await first_completed([registration.lost.wait(), stops_serving])
-        holder = cluster.brokers.get(cluster.node_id)  # the registration that has the id now, which may be this one
-        if not cluster.withdrawn:
+        # Note who has the node id before the view changes again: a rival, or else this broker or nobody.
+        holder = cluster.brokers.get(cluster.node_id)
+        if not cluster.withdrawn:  # a withdrawal is deliberate
             log.warning("broker %d has lost its registration and serves nothing until it is back", cluster.node_id)
         cluster.lost_at = self._namespace.context.runtime.now()
         await self.leave()
@@ -140,26 +144,28 @@ class Registration:
         node = Node(
             id=self._cluster.node_id,
             endpoints=self._cluster.endpoints,
-            level=LEVEL,
+            level=LEVEL,  # the broker level of this release
             acls=self._enforces_acls,
             tls=self._tls_listeners,
             machine=self._namespace.client.context.config.machineId or None,
         )
-        tree = self._namespace.context.tree
-        return await tree.create_ephemeral(self.directory, lambda session: f"broker-{session:x}-", node.encode())
+
+        def name_prefix(session_id: int) -> str:
+            """Return the start of the record's name, to which the store appends a sequence number."""
+            return f"broker-{session_id:x}-"
+
+        return await self._namespace.context.tree.create_ephemeral(self.directory, name_prefix, node.encode())
 
     async def _with_own_id(self, stored: Rows) -> Rows:
         """Choose this broker's node id, and return the table of node ids by address that includes it.
 
         The running brokers go to the table's end, so that its first rows are those unused for the longest time.
         """
-        running = {}  # node ids by address
-        for node in self._cluster.brokers.values():
-            for endpoint in node.endpoints.values():
-                running[str(endpoint)] = node.id
-        own_id = self._choose_id({**stored, **running})
-        for endpoint in self._cluster.endpoints.values():
-            running[str(endpoint)] = own_id
+        cluster = self._cluster
+        registered = {str(address): node.id for node in cluster.brokers.values() for address in node.endpoints.values()}
+        own_id = self._choose_id({**stored, **registered})  # a restored table may lack running brokers
+        own = {str(address): own_id for address in cluster.endpoints.values()}
+        running = registered | own
         return _stopped_rows(stored, running) | running
 
     def _choose_id(self, ids_by_address: Rows) -> int:

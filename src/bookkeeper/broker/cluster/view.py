@@ -43,6 +43,8 @@ class Cluster:
     def __init__(self, namespace: Namespace, on_change: Callable[[], None]) -> None:
         self.leader_epoch = LeaderEpoch(namespace)
         self.catalog = BrokerCatalog(namespace, self.leader_epoch, self._leader_candidates)
+
+        # The cluster, as last read from the metadata store.
         self.cluster_id = ""
         self.topics: Mapping[str, Topic] = {}
         self.names: dict[str, str] = {}
@@ -56,6 +58,7 @@ class Cluster:
         self.departed: dict[int, Node] = {}
         """The registrations that have ended since `Failovers` last checked, by node id."""
 
+        # This broker.
         self.node_id = NO_BROKER
         self.endpoints: dict[str, Endpoint] = {}
         """This broker's advertised addresses, by listener name."""
@@ -67,15 +70,20 @@ class Cluster:
         self.demoted = False
         """Whether the other machines have found this broker's machine slow."""
 
+        # Refreshing the view, and reporting its changes.
         self._namespace = namespace
         self._on_change = on_change
         self._changed = asyncio.Event()
+        """Wakes the callers of `until`."""
         self._just_created: set[str] = set()
         """The ids of the topics that this broker has created since its latest refresh began."""
         self._reading_factors = asyncio.Lock()
         self._refreshing = asyncio.Lock()
+        """These locks let only one `refresh_factors` and one `refresh` run at a time."""
         self._refreshes_started = 0
+        """Refreshes are numbered from 1, in the order in which they start."""
         self._refreshes_done = 0
+        """The number of the latest refresh that has succeeded."""
 
     # --- this broker ---
 
@@ -214,31 +222,30 @@ class Cluster:
         """Return the topics together with the assignment epoch that belongs to their leaders, and the brokers.
 
         If topics were paired with the epoch of another moment, one leader epoch could be announced with two leaders.
-        But these are separate records, which a round reads concurrently. So `topics` and `epoch` are only a candidate,
-        at first from the cache, and the next round must confirm two things:
+        But they are separate records, which a round reads concurrently. So each round only confirms an earlier
+        *candidate* pair: first the cached one, and then the result of the previous round.
 
-        1. The epoch is still the same.
-        2. The topics were current at some moment of this call. Either they are still the same, or they are *recent*:
-           this call has read them between two reads of that epoch.
+        A candidate is confirmed if the round finds the same epoch, and one of these holds:
 
-        Otherwise that round's result is the next candidate. The brokers come from the confirming round, so they are
-        newer than the topics, and include every leader that still runs.
+        - The round also finds the same topics. This is the usual case, in which nothing has changed.
+        - This call has read the candidate's topics, between two reads of that epoch. So a refresh ends even while
+          the topics keep changing.
+
+        The brokers come from the confirming round. Being newer than the topics, they include every running leader.
         """
-        topics = self.catalog.topic_list.cached
-        epoch = self.leader_epoch.stored
-        topics_are_recent = False
+        candidate_topics = self.catalog.topic_list.cached
+        candidate_epoch = self.leader_epoch.stored
+        epoch_was_read_first = False  # whether `candidate_epoch` was known before this call read `candidate_topics`
         for _ in range(MAX_ATTEMPTS):
-            latest = await self._read_round(with_factors=self._has_new_topic(topics))
-            epoch_is_unchanged = latest.assignment_epoch == epoch
-            topics_are_unchanged = latest.topics is topics  # the topic list returns the same object until it changes
-            topics_were_current = topics_are_recent or topics_are_unchanged
-            if epoch_is_unchanged and topics_were_current:
-                return _Snapshot(topics, epoch, latest.brokers)
-            topics = latest.topics
-            epoch = latest.assignment_epoch
-            # A changed epoch was read concurrently with these topics, so their order is unknown. An unchanged one was
-            # already read before this round.
-            topics_are_recent = epoch_is_unchanged
+            latest = await self._read_round(with_factors=self._has_new_topic(candidate_topics))
+            same_epoch = latest.assignment_epoch == candidate_epoch
+            same_topics = latest.topics is candidate_topics  # the topic list returns the same object until it changes
+            if same_epoch and (same_topics or epoch_was_read_first):
+                return _Snapshot(candidate_topics, candidate_epoch, latest.brokers)
+            candidate_topics = latest.topics
+            candidate_epoch = latest.assignment_epoch
+            # An unchanged epoch was known before this round. A changed one was read concurrently with the topics.
+            epoch_was_read_first = same_epoch
         raise KafkaError(Code.LEADER_NOT_AVAILABLE, "the leaders keep changing")
 
     async def _read_round(self, *, with_factors: bool) -> _Snapshot:
@@ -261,7 +268,8 @@ class Cluster:
     def _with_created_ready(self, topics: Mapping[str, Topic]) -> Mapping[str, Topic]:
         """Return `topics`, with those in `_just_created` marked as ready.
 
-        Their creation is complete, but `topics` may have been read while it was still in progress.
+        Their creation is complete, but `topics` may have been read while it was still in progress. A topic then has
+        the state `CHANGING`, and counts no partitions yet. `when_ready` gives it its final state and count.
         """
         ready = {}
         for topic_id in self._just_created:

@@ -245,7 +245,7 @@ class Appender:
         append.segment_bytes = open_segment.size
         assert segment.start_sequence_id in (-1, append.offset - position)
         if position == 0:
-            self._segment_epoch = self._epoch.issued(segment.ledger_id)
+            self._segment_epoch = self._epoch.advance_to_ledger(segment.ledger_id)
             self.extents.start_segment(stamp_in_ledger(segment.ledger_id, append.offset))
         append.epoch = self._segment_epoch
         due = entry >= self._snapshot_entry or self._bytes_to_snapshot <= 0
