@@ -79,23 +79,29 @@ class DiskSpace:
         self._in_flight = in_flight
         self._brokers = brokers
 
+        # The estimate of the headroom: the last measurement, less what was accepted since.
         self._rooms: dict[BookieId, _Room] = {}
         self._room = _UNLIMITED
-        """Of the machine whose becoming read-only would stop all writes."""
+        """The room of the machine whose becoming read-only would stop all writes."""
         self._measured_at = -math.inf
         self._disk_bytes_per_byte = DISK_BYTES_PER_BYTE
-        """Assumes that the other brokers accept as much as this one."""
+        """The headroom that one accepted byte costs, assuming that each other broker accepts as much as this one."""
         self._unmeasured = 0
-        """The accepted bytes that the last measurement may lack."""
+        """The bytes that this broker has accepted, and that the last measurement may not include."""
+
+        # The topics' rates.
         self._offered: Counter[str] = Counter()
-        """By topic, the bytes since the last check."""
+        """By topic, the bytes of accepted and refused batches since the last check."""
         self._average_bytes: dict[str, float] = {}
         """By topic, its average rate times `AVERAGE_SECONDS`, as of the last check."""
         self._checked_at = self._runtime.now()
         self._warned_at = -math.inf
 
     def refusal(self, topic: str, size: int) -> str | None:
-        """Count a batch, and return why it must be refused, or None."""
+        """Decide on a batch of `size` bytes: return why it is refused, or None if it is accepted.
+
+        Call this once for each batch. Every batch adds to its topic's rate, and an accepted one also uses up headroom.
+        """
         self._offered[topic] += size
         headroom = self._headroom()
         is_within_margin = headroom < self._room.margin

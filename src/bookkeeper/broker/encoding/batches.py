@@ -84,12 +84,12 @@ def check_batch(
     agreed_time: Callable[[], tuple[int, int] | None],
     decompressor: Decompressor,
 ) -> None:
-    """Check one partition's batch of a Produce request, also against the topic's rules. Raises `KafkaError`.
+    """Check one partition's batch of a Produce request, and change it to the form in which consumers get it.
 
-    This also decompresses the batch, and gives it the form in which consumers get it. `admission` has the topic's
-    rules. `agreed_time` returns the earliest and latest value of the current time on which the cluster's machines
-    agree, or None if that is unknown.
+    `admission` has the topic's rules. `agreed_time` returns the earliest and latest value of the current time on which
+    the cluster's machines agree, or None if that is unknown. Raises `KafkaError` if the batch is refused.
     """
+    # Decompress and validate the records, unless the caller has done so with `unpack_batch` and `validate_in_steps`.
     if not batch.has_valid_records:
         unpack_batch(batch, admission, decompressor)
         try:
@@ -101,6 +101,7 @@ def check_batch(
     codec = batch.codec
     summary = batch.summary
 
+    # Apply the topic's rules. With `LogAppendTime`, the producer's timestamps are replaced, and so are not checked.
     uses_append_time = admission.replaces_times
     time_range = None if uses_append_time else (summary.min_time, summary.max_time)
     totals = _new(BatchSummary, (len(data), summary.largest, time_range, summary.all_keyed))
@@ -135,8 +136,8 @@ def unpack_batch(batch: ProducedBatch, admission: Admission, decompressor: Decom
 
     if batch.codec:
         batch.records = decompressor.decompress(batch.codec, memoryview(data)[HEADER_SIZE:])
-        batch.start = 0
-        batch.size += len(batch.records)
+        batch.start = 0  # the index of the first record: this copy has no header
+        batch.size += len(batch.records)  # the batch now holds both copies in memory
 
 
 def validate_in_steps(batch: ProducedBatch) -> Iterator[None]:
@@ -204,7 +205,8 @@ def _set_append_time(batch: ProducedBatch, now_ms: int) -> None:
 def _rewrite(batch: ProducedBatch, records: bytes) -> None:
     """Rebuild a batch around these records, with the attributes and times that consumers get.
 
-    Consumers never see a transaction, so that flag moves from the header to `transactional_id`.
+    The broker itself leaves aborted records out of a fetch, so consumers get no batch with the flag `TRANSACTIONAL`.
+    From here on, only `transactional_id` shows that the batch is in a transaction.
     """
     if batch.attributes & TRANSACTIONAL:
         batch.transactional_id = ""  # not None, so in a transaction; the request's id is filled in later
@@ -222,8 +224,8 @@ def _rewrite(batch: ProducedBatch, records: bytes) -> None:
         batch.record_count,
     )
     batch.data = kafka_header.assemble(fields, records, offset=0, epoch=0)  # neither is known until it is appended
-    if not batch.codec:
-        batch.records = batch.data  # so that the original can be freed
+    if not batch.codec:  # `batch.records` is then the old `batch.data`, header included, and would keep that in memory
+        batch.records = batch.data
 
 
 def build_batch(

@@ -6,6 +6,13 @@ request that has arrived whole is served even if the client has gone, because a 
 waiting.
 
 A request may also wait for memory, for its client's turn on the event loop, or for the end of a quota's throttling.
+
+All connections share three memory *pools* of the `Service`. A connection `take`s bytes from one, and `release`s them.
+If nothing is `free`, it has the pool `notify` it when that changes.
+
+- `receiving`: the bytes of large requests that have arrived, until those requests have started.
+- `producing`: batches, from the start of their request until its response. The Produce handler charges them.
+- `sending`: records that fetches have collected, and responses that clients have not read.
 """
 
 from __future__ import annotations
@@ -111,6 +118,8 @@ class Connection(asyncio.Protocol):
         self._listener = listener
         self._now = service.runtime.now
         self._soon = asyncio.get_running_loop().call_soon
+
+        # The socket.
         self._transport: asyncio.Transport | None = None
         self._host = ""
         self._established = False
@@ -120,6 +129,7 @@ class Connection(asyncio.Protocol):
         self._lost = False
         """Whether the socket is closed. Requests that have arrived whole are still served."""
 
+        # Who the client is.
         self._login = Login(service, listener)
         self._access = Access(service.authorizer, ANONYMOUS, "")
         self._account: Account | None = None
@@ -127,18 +137,22 @@ class Connection(asyncio.Protocol):
         self._client_id: str | None = None
         """The client id for which that account was chosen, or None if the next request must choose again."""
 
+        # The received bytes, which begin with the *next request*: the first that has not started.
         self._received = ReceivedBytes()
         self._total_received = 0
         self._reading = True
+        """False while reading the socket is paused."""
         self._needed = 0
-        """The size of the next request as far as it is known, or 0 until that request may start."""
+        """How many bytes the next request needs: its whole size, or that of a header until the header has arrived.
+        It is 0 from the start of a request until the connection is free to start another."""
         self._reserved = 0
         """The bytes of the next request that are charged to the `receiving` pool."""
-        self._unchecked_size = min(SMALL_REQUEST, service.config.socket_request_max_bytes)
-        """Any request may have this size."""
+        self._always_allowed_size = min(SMALL_REQUEST, service.config.socket_request_max_bytes)
+        """A request up to this size is within the limits of every API and client, and so skips `_check_size`."""
         self._decoded: _Decoded | None = None
         """The next request, if it was decoded before it could start."""
 
+        # The requests in flight, and what keeps the next one from starting.
         self._pending: deque[_Pending] = deque()
         self._bytes_in_flight = 0
         """The size of the requests that have started, and not ended."""
@@ -154,15 +168,19 @@ class Connection(asyncio.Protocol):
         self._unmute_timer: TimerHandle | None = None
         """Set while a quota throttles the connection. No request starts meanwhile."""
         self._muted_until = -math.inf
+        """When the latest throttling ends, or has ended."""
 
+        # The responses.
         self._writable = True
         """False while the transport's write buffer is full. No request starts meanwhile."""
         self._unsent = 0
         """The bytes of unsent responses that are charged to the `sending` pool."""
         self._unsent_since = 0.0
+        """When the write buffer last became full. The time until it drains shows how fast the client reads."""
         self._response_limit = ResponseLimit(service.config.fetch_max_bytes)
         self._flush_is_scheduled = False
 
+        # For `check_deadlines`.
         self._opened_at = self._now()
         self._active_at = self._opened_at
         """When a request last started or ended, a large one began to arrive, or reading was paused or resumed."""
@@ -240,7 +258,7 @@ class Connection(asyncio.Protocol):
         service.connections.pop(self, None)
         self._received.clear()
         self._pending.clear()
-        service.receiving.forget(self._process)
+        service.receiving.forget(self._process)  # cancels a `notify`
         service.producing.forget(self._process)
         self._unreserve()
         if self._unmute_timer is not None:
@@ -365,6 +383,7 @@ class Connection(asyncio.Protocol):
             self._processing = False
 
         if self._lost:  # no more bytes will come, so only a request that has arrived whole can still start
+            # While `_needed` is 0 the next request's size is unknown, so any buffered bytes may be a whole one.
             has_request_left = self._received.size > 0 and self._received.size >= self._needed
             if not has_request_left:
                 self.close()
@@ -400,11 +419,15 @@ class Connection(asyncio.Protocol):
         self._reserved = arrived
         if arrived == self._needed:
             return False  # the request is complete, and must start before more is read
-        if service.receiving.free:
-            return True
+        return service.receiving.free > 0 or self._overdraw_or_wait()
 
-        # The pool is exhausted. If all connections paused, no request would complete and free memory. So one
-        # connection, the `overdrawing` one, reads on.
+    def _overdraw_or_wait(self) -> bool:
+        """Return True if this connection may read on with `receiving` exhausted. Otherwise, have the pool wake it.
+
+        If all connections paused, no request would complete and free memory. So the first one to get here becomes the
+        `overdrawing` one, and reads on until its request is complete.
+        """
+        service = self._service
         if service.overdrawing is None:
             service.overdrawing = self
         if service.overdrawing is self:
@@ -427,7 +450,7 @@ class Connection(asyncio.Protocol):
         """Start a bounded number of buffered requests, and charge that work to the client."""
         if not self._frame_next_request():
             return
-        previous_account = self._scheduler.switch(self._account)
+        previous_account = self._scheduler.switch(self._account)  # the time until the switch back is this client's
         try:
             for _ in range(REQUESTS_PER_ITERATION):
                 if not self._start_next() or not self._frame_next_request():
@@ -439,8 +462,9 @@ class Connection(asyncio.Protocol):
     def _frame_next_request(self) -> bool:
         """Set `_needed` to the next request's size, as far as it is known. Return whether that much has arrived.
 
-        While no request may start, this only returns False. Raises `CloseConnection` if the size is invalid.
+        Raises `CloseConnection` if the size is invalid.
         """
+        # While no request may start, return False and leave `_needed` as it is.
         if self._closing or self._blocking is not None or len(self._pending) >= MAX_IN_FLIGHT:
             return False
         is_throttled = self._unmute_timer is not None
@@ -451,11 +475,11 @@ class Connection(asyncio.Protocol):
         if self._login.expects_bare_token:
             self._needed = self._bare_token_size()
         elif received.size < _HEADER.size:
-            self._needed = _HEADER.size
-        elif self._needed <= _HEADER.size:  # otherwise the size is known from an earlier call
+            self._needed = _HEADER.size  # first wait for the header, which has the size
+        elif self._needed <= _HEADER.size:  # the header is here, and no earlier call has taken a larger size from it
             size, key, _version, _correlation_id = _HEADER.unpack_from(received.peek(_HEADER.size), received.start)
             self._needed = _SIZE_BYTES + size
-            is_ordinary_size = _HEADER.size <= self._needed <= self._unchecked_size
+            is_ordinary_size = _HEADER.size <= self._needed <= self._always_allowed_size
             if not is_ordinary_size:
                 self._check_size(size, key)
         return received.size >= self._needed
@@ -475,9 +499,15 @@ class Connection(asyncio.Protocol):
             raise CloseConnection(f"a request of {size} bytes is invalid or exceeds the limit of {limit}")
 
     def _start_next(self) -> bool:
-        """Start the request that has arrived whole. Return False if it must wait, in which case it stays buffered."""
+        """Start the request that has arrived whole. Return False if it must wait, in which case it stays buffered.
+
+        Whatever it waits for calls `_process` again: memory for its batches, the client's turn, the task that decodes
+        it, or the end of the offset queries in flight.
+        """
         if self._login.expects_bare_token:
             return self._handle_bare_token()
+
+        # The waits that the header decides.
         size = self._needed
         data = self._received.peek(size)
         start = self._received.start
@@ -488,7 +518,7 @@ class Connection(asyncio.Protocol):
             self._wait_for_turn()
             return False
 
-        # `_decoded` is set if this request was decoded earlier: by a task, or before it had to wait for offset queries.
+        # The waits that the body decides. After either, the next attempt finds the request in `_decoded`.
         decoded = self._decoded or self._decode(key, version, data, start + _HEADER.size, start + size)
         if decoded is None:
             return False  # it is large, and a task is decoding it
@@ -496,18 +526,14 @@ class Connection(asyncio.Protocol):
         if self._queries and not _is_offset_query(api, body):  # only offset queries may overlap with each other
             self._decoded = decoded
             return False
+
+        # Take the request out of the buffer, and start it.
         self._decoded = None
         self._received.consume(size)
         self._needed = 0
-
         account = self._account_for(client_id)
         pending = _Pending(api, correlation_id, self._now(), account, size)
         self._start(pending, version, client_id, body)
-        # For a large Produce request, `_start` has set `_blocking` to a task that does the remaining work. Such a
-        # request keeps its memory until `_finish_produce` releases it.
-        keeps_memory = key == _PRODUCE and self._blocking is not None
-        if self._reserved and not keeps_memory:
-            self._unreserve()
         return True
 
     def _must_delay_produce(self) -> bool:
@@ -517,8 +543,8 @@ class Connection(asyncio.Protocol):
         pool = self._service.producing
         if pool.free:
             return False
-        # The pool's reserve is for connections with nothing in flight, so a producer whose partitions are stuck cannot
-        # fill it.
+        # `free` leaves out the last part of the pool, its *reserve*. Only connections with nothing in flight may use
+        # that, so a producer whose partitions are stuck cannot take all memory from the others.
         may_use_reserve = not self._pending
         if may_use_reserve and pool.free_with_reserve:
             return False
@@ -605,10 +631,9 @@ class Connection(asyncio.Protocol):
         return self._service.tasks.spawn(self._scheduler.run(account, work, takes_turns=takes_turns), name=name)
 
     def _start(self, pending: _Pending, version: int, client_id: str, body: Message) -> None:
-        """Count a decoded request as in flight, and pass it to its handler.
+        """Count a decoded request as in flight, pass it to its handler, and return its memory to `receiving`.
 
-        Produce is served right here, and any other API by `_dispatch`. Raises `CloseConnection` if the client must
-        authenticate first.
+        Raises `CloseConnection` if the client must authenticate first.
         """
         api = pending.api
         account = pending.account
@@ -619,6 +644,7 @@ class Connection(asyncio.Protocol):
         self._bytes_in_flight += pending.size
 
         # True if the client's metadata predates another broker's failure, so that its batches must be refused.
+        # `_refresh` sees every request, to learn which library the client uses and when it last asked for metadata.
         is_outdated = self._refresh.refuses(api.name, body, pending.started, self._service.failed_over_at)
         fields = (
             body,
@@ -634,17 +660,28 @@ class Connection(asyncio.Protocol):
         )
         request: Request[Any] = tuple.__new__(Request, fields)  # much faster than calling the class
         reply = partial(self._reply, pending)
-        if api.name != "Produce":
+        if api.name == "Produce":
+            continues_in_task = self._start_produce(pending, request, reply)
+            if continues_in_task:
+                return  # the request keeps its memory until `_finish_produce`
+        else:
             self._dispatch(api, request, reply)
-            return
+        if self._reserved:
+            self._unreserve()
 
+    def _start_produce(self, pending: _Pending, request: Request[Any], reply: Reply) -> bool:
+        """Pass a Produce request to its handler. Return whether it is so large that a task does the remaining work."""
+        account = pending.account
         account.produced_bytes += pending.size
-        if account.limiters is not None:
+        if account.limiters is not None:  # the client has quotas
             self._throttle(pending)  # already now, because further Produce requests would start before the response
         remaining_work = self._service.produce(request, reply)
-        if remaining_work is not None:  # a large request, whose batches later ones must not overtake
-            self._blocking = self._spawn(account, partial(self._finish_produce, remaining_work), name=api.name)
-            self._blocking_is_long_poll = False
+        if remaining_work is None:
+            return False
+        # The task blocks the connection, so that later batches do not overtake this request's.
+        self._blocking = self._spawn(account, partial(self._finish_produce, remaining_work), name=pending.api.name)
+        self._blocking_is_long_poll = False
+        return True
 
     def _dispatch(self, api: Api, request: Request[Any], reply: Reply) -> None:
         """Serve a request other than Produce: at once, or in a task."""
@@ -799,7 +836,7 @@ class Connection(asyncio.Protocol):
             if outcome is not None and self._pending:  # an aborted connection has no pending requests
                 self._encode(pending, outcome)
 
-        # A group of confirmations ends several Produce requests, whose responses should leave in one write.
+        # The bookies often confirm several Produce requests at once, and their responses should leave in one write.
         # So the write waits for the loop's next iteration, unless no other request is in flight or buffered.
         is_only_request = len(self._pending) == 1 and self._received.size == 0
         should_wait_for_others = pending.api.name == "Produce" and not is_only_request and not self._closing

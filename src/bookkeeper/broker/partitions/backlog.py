@@ -50,15 +50,17 @@ class BatchCollector:
 
     def __init__(self, read: SegmentRead, options: ReadOptions, *, is_first: bool) -> None:
         self.full = False
-        """Whether records of the last entry were left out."""
+        """Whether collecting has ended, at an entry of which some or all records were left out."""
         self.records_end = 0
         """The offset after the last record of the finished batches."""
         self.visibility = read.visibility
+        """Tells which offsets have aborted records."""
         self._options = options
         self._is_first = is_first
         self._segment = read.segment
         self._epoch = read.epoch
         self._keyed = read.keyed
+        """Whether the stream's records have keys, as Kafka's do."""
         self._stop = read.stop
         """No entry that starts at or after this offset may be collected."""
         self._hidden_positions = tuple(self._position_of(bound) for bound in read.visibility.bounds)
@@ -69,6 +71,7 @@ class BatchCollector:
         """Their size before compression, except for batches that are served as they were stored."""
         self._stored_bytes = 0
         self._decompressed_bytes = 0
+        """With `_stored_bytes`, the size of the entries so far after and before decompression, for `stored_share`."""
 
         self._base_offset = read.offset
         """The first offset of the batch that is being built."""
@@ -135,13 +138,15 @@ class BatchCollector:
         """Collect the records of one ledger entry, in the cheapest way that its format allows.
 
         A producer's batch is served as it is, if possible. Otherwise the entry is unwrapped, and its encoded records go
-        to the builder. Only the two rare formats at the end must be decoded first.
+        to the builder. They are decoded first only if they are compacted and have append times, or if they nest others.
         """
         segment = self._segment
         data = memoryview(entry.frame)[entry.start : entry.end]
         is_producer_batch = segment.holds_batches and holds_batch(data)
-        if is_producer_batch and self._add_whole(data):
-            return
+        if is_producer_batch:
+            was_added = self._add_whole(data)
+            if was_added or self.full:
+                return
 
         records: bytes | memoryview = data
         codec = 0
@@ -179,10 +184,9 @@ class BatchCollector:
             self._add_encoded(encoded, 0, len(encoded), codec)
 
     def _add_whole(self, entry: memoryview) -> bool:
-        """Try to serve a producer's batch as it is stored, and return whether that has dealt with the entry.
+        """Add a producer's batch as it is stored, if the consumer can take it so. Return whether it was added.
 
-        - False: the consumer cannot take the batch as it is, so the caller must rebuild it from its records.
-        - True: the batch was added. Or it must wait for a later read, and `full` is set.
+        If it was not, the caller rebuilds it from its records, unless `full` is set: then it is left to a later read.
         """
         stored = open_unconverted(entry)
         batch_start, records_before, record_count = locate(stored)
@@ -201,16 +205,16 @@ class BatchCollector:
         if not is_wanted_whole:
             return False
 
+        # It must be within the limits of this read.
         if first_offset >= self._stop:
             self.full = True
-            return True
+            return False
         collected = self.size
         if collected + len(batch) > self._options.max_bytes:
-            has_no_records_yet = self._is_first and not collected
-            if has_no_records_yet:
-                return False  # the consumer needs some records, and rebuilding cuts the batch to the limit
-            self.full = True
-            return True
+            needs_some_records = self._is_first and not collected  # then rebuilding cuts the batch to the limit
+            if not needs_some_records:
+                self.full = True
+            return False
 
         if self._builder.span:  # a batch is being built, and comes before this one
             self.finish()
@@ -231,7 +235,7 @@ class BatchCollector:
     def _add_encoded(self, buffer: bytes, start: int, end: int, codec: int = 0) -> None:
         """Add an entry's records, `buffer[start:end]`, to the current batch. Set `full` if any are left out.
 
-        An entry that does not fit is left out whole, unless it is the first: that one is cut to the size limit.
+        An entry that does not fit is left out whole. Only if nothing is collected yet is it cut to the size limit.
         `codec` is the compression that their producer used, or 0 for none.
         """
         if self._builder_is_stale:

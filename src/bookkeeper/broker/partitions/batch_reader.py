@@ -12,7 +12,7 @@ from typing import NamedTuple
 from ...errors import BookKeeperError
 from ...streams.formats.kafka_header import extend_batch
 from ...topics.partition_log import PartitionLog, end_offset
-from ...topics.partition_reader import PartitionReader
+from ...topics.partition_reader import PartitionReader, SegmentRead
 from ..encoding.batches import control_batch, empty_batch
 from ..network.pacing import take_turn
 from .backlog import BatchCollector, ReadOptions
@@ -63,8 +63,8 @@ class BatchReader:
     async def read(self, offset: int, options: ReadOptions) -> Batches:
         """Read from `offset`, which must be below the high watermark. Raises the errors of a stream reader.
 
-        Takes steps until the log ends, or until there are batches and a further step is not worth it. A step is limited
-        by its size before compression, so one step may leave much of the response empty.
+        Takes steps until the log ends, or until there are batches and a further step is not worth it. The response's
+        limit counts compressed bytes, but a step's counts uncompressed ones. So one step may leave much room.
 
         The result exceeds the size limit only if it is a single record. Without `options.markers`, it is empty if no
         record follows `offset`; see `cover_gap`.
@@ -73,7 +73,6 @@ class BatchReader:
         room = options.max_bytes  # what the result may still add, after compression
         step_bytes = options.max_bytes  # the limit of the next step, before compression
         records_end = offset  # after the last record found, whereas `offset` also passes missing ones
-        is_at_end = False
         deadline = self._now() + FILL_SECONDS
         while True:
             try:
@@ -91,8 +90,10 @@ class BatchReader:
             records_end = max(records_end, step.records_end)
 
             readable_end = self._log.end if options.stable is None else options.stable
-            is_at_end = offset >= readable_end
-            if is_at_end:
+            if offset >= readable_end:
+                log_ends_with_gap = records_end < offset
+                if log_ends_with_gap and options.markers:
+                    return await self._end_with_marker(found, records_end=records_end, log_end=offset, room=room)
                 break
 
             # Size the next step to fill the room once compressed. Less than half of a full step counts as no room.
@@ -101,10 +102,6 @@ class BatchReader:
             if found and not await self._is_worth_another_step(step, has_room_and_time):
                 break
             await asyncio.sleep(0)  # there may be thousands of segments without records
-
-        log_ends_with_gap = is_at_end and records_end < offset
-        if log_ends_with_gap and options.markers:
-            return await self._end_with_marker(found, records_end=records_end, log_end=offset, room=room)
         return Batches(_covering(found, offset), offset)
 
     async def _step(self, offset: int, options: ReadOptions, *, is_first: bool) -> _Step:
@@ -114,7 +111,7 @@ class BatchReader:
         """
         stored_bytes = int(options.max_bytes * self._stored_share)  # about `max_bytes` once they are decompressed
         read = await self._reader.read(offset, stored_bytes, options.stable)
-        used_entries = 0
+        used_entries = 0  # these two values stay if the conversion fails or is cancelled
         next_offset = offset
         try:
             await take_turn()  # the conversion is most of a fetch's work
@@ -126,13 +123,7 @@ class BatchReader:
 
         if read.entry_count:  # a read that only skips a gap shows no compression ratio
             self._stored_share = collector.stored_share
-
-        # Read ahead for a consumer that reads sequentially, if it will want the segment's next entries.
-        next_is_aborted = not read.visibility.shows(next_offset)  # the next read skips aborted records unread
-        is_at_segment_end = read.segment.completed and next_offset >= end_offset(read.segment)
-        has_read_ahead = read.is_sequential and not next_is_aborted and not is_at_segment_end
-        if has_read_ahead:
-            self._reader.read_ahead(read, int(options.max_bytes * self._stored_share))
+        has_read_ahead = self._read_ahead(read, next_offset, options.max_bytes)
 
         batches = collector.finish()
         return _Step(
@@ -145,12 +136,24 @@ class BatchReader:
             has_read_ahead=has_read_ahead,
         )
 
+    def _read_ahead(self, read: SegmentRead, next_offset: int, max_bytes: int) -> bool:
+        """Have the entries after a read fetched in the background if the consumer will want them. Return whether so.
+
+        The consumer continues at `next_offset`, and takes `max_bytes` at a time, counted before compression.
+        """
+        next_is_aborted = not read.visibility.shows(next_offset)  # the next read skips aborted records unread
+        is_at_segment_end = read.segment.completed and next_offset >= end_offset(read.segment)
+        if not read.is_sequential or next_is_aborted or is_at_segment_end:
+            return False
+        self._reader.read_ahead(read, int(max_bytes * self._stored_share))
+        return True
+
     async def _is_worth_another_step(self, step: _Step, has_room_and_time: bool) -> bool:
         """Return whether a response that has records should be filled further, after this step."""
         if step.is_full and not step.batches:
             return False  # not even one more entry fits
         if has_room_and_time and _expected_compression(step) > 1:
-            return True  # the step was limited by its size before compression
+            return True  # compression has left room, which another step can fill
         if has_room_and_time and step.has_read_ahead and not step.is_full:
             return True  # the next entries are on their way already
 

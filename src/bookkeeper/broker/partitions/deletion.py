@@ -26,17 +26,17 @@ async def delete_records(partition: Partition, requested: int) -> int:
     truncation = partition_log.stream.truncation()
     await partition_log.refresh()
 
-    # First hide the records, by advancing the start of the log.
+    # First truncate the stream. That advances the start of the log, but frees no space.
     if offset > partition_log.start:
         await _complete_segment_with(partition, offset)
         new_start = max(offset, partition_log.start)  # retention may have advanced it meanwhile
         position = await partition_log.position_at(new_start)
         await _check_subscribers(partition_log, position)
-        # `frees` says that the segments are deleted next, so that one receipt covers both steps.
+        # `frees` announces the call of `free` below, so that one receipt lets a restore repeat both steps.
         await truncation.truncate(position, offset=new_start, frees=True)
 
-    # Then delete the hidden segments. This also runs if the log already started at `offset`: the request may be a
-    # retry, whose first attempt ended between the two steps.
+    # Then delete the segments before the new start. This also runs if the log already started at `offset`: the request
+    # may be a retry, whose first attempt ended between the two steps.
     if offset >= partition_log.start:
         await truncation.free()
         await partition_log.refresh()

@@ -52,6 +52,7 @@ class Partition:
 
         name = topic.stream(index)
         # The log runs its background tasks with `repeat`, which its lower layer cannot import.
+        # Both the log and `stable` call `changed` when they have changed.
         self.log = PartitionLog(shared.namespace.context, name, shared.cluster.leader_epoch, repeat, self.changed)
         self.reader = BatchReader(shared, self.log)
         self.stable = StableOffset(self.log, shared.notices, now, self.changed)
@@ -68,8 +69,10 @@ class Partition:
         self.on_next_change: dict[Callable[[], None], None] = {}
         """Each is called once, when the end of the log or the state of the partition next changes."""
 
+        # Use and health.
         self.opened_at = now()
         self.used_at = self.opened_at
+        """When a request last asked for the partition. An idle one is closed."""
         self.write_failed_at = -math.inf
         """When the writer last failed or could not be opened, or minus infinity if no failure counts."""
         self.writes = Outage(now)
@@ -80,6 +83,7 @@ class Partition:
         self._recovery.started()  # the log is not loaded yet
         self._is_recovering = True
         self._next_miss_report = self.opened_at
+        """When `report_missed` may log again."""
 
         self.tasks = TaskScope(shared.runtime, f"partition {name}")
         following = repeat(f"reading the segments of {name}", self._follow_segments, interval=0.1)
@@ -115,10 +119,14 @@ class Partition:
     # --- changes ---
 
     def changed(self) -> None:
-        """React to a change of the log, the last stable offset or the writer, and wake the requests that wait."""
+        """React to a change of the log, the last stable offset or the writer, and wake the requests that wait.
+
+        The caller does not say what has changed, so each step looks at the present state.
+        """
         if self.log.lost_records and self.stopped is None:
             self._retire_after_loss()
 
+        # Ask for a recovery if one is needed, and time it.
         needs_recovery = self.appender is None and self.log.has_open_broker_segment
         if needs_recovery:
             self.writer_wanted.set()  # a new writer recovers the segment that another broker has left open
@@ -126,11 +134,13 @@ class Partition:
         if is_recovering != self._is_recovering:
             self._set_recovering(is_recovering)
 
+        # Keep the last stable offset current, once the log may have transactions.
         if self.stable.in_use:
-            self.stable.log_changed()  # the last stable offset follows the log
-        elif self.log.transactional:  # the first sign that the log may have transactions
+            self.stable.log_changed()
+        elif self.log.transactional:
             self.track_transactions()
 
+        # Wake the requests that wait.
         callbacks = self.on_next_change
         if callbacks:
             self.on_next_change = {}  # first, because a callback may register again
@@ -234,10 +244,13 @@ class Partition:
         await self.ready()
         appender = self.appender
         if appender is None:
-            # `hide_unattended` fences any broker that may still write such a batch, which only the leader should do.
+            # Only another broker can still write such a batch. `hide_unattended` fences it, waiting up to
+            # `lock_seconds` for the stream's lock. Only the leader may do that, so confirm that this broker still is.
             await self._shared.cluster.confirm(self.topic, self.index)
             return await hide_unattended(self.log.stream, key, lock_seconds=1.0)
-        await appender.durable()  # waits until all batches so far are stored
+
+        # This broker has the writer, so it is enough to wait until all its batches so far are stored.
+        await appender.durable()
         if appender is not self.appender:
             raise KafkaError(Code.NOT_LEADER_OR_FOLLOWER, "the partition's writer has changed")
         written_ranges = appender.extents.stamps(key)  # the transaction's records that this writer has stored

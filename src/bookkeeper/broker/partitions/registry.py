@@ -73,7 +73,9 @@ class Partitions:
         """Put a partition into service. Raises `KafkaError` unless it exists, and this broker leads it."""
         cluster = self._shared.cluster
         topic = cluster.topics.get(name)
-        if cluster.active and not _is_open_to_clients(topic, index):  # an inactive broker's view may be outdated
+        # An inactive broker's list of topics may be outdated, so it never calls a partition unknown. It leads none, and
+        # so sends the client to another broker below.
+        if cluster.active and not _is_open_to_clients(topic, index):
             raise KafkaError(Code.UNKNOWN_TOPIC_OR_PARTITION)
         if topic is None or not cluster.leads(topic, index):
             raise KafkaError(Code.NOT_LEADER_OR_FOLLOWER)
@@ -113,7 +115,7 @@ class Partitions:
         try:
             await gather_bounded(prefetch, range(topic.partitions), CONCURRENT_WRITERS)
         finally:
-            del self._cold_writes[topic.id]
+            del self._cold_writes[topic.id]  # count from 0 again, so that the topic can get another prefetch
 
     def written(self, topic: Topic, index: int) -> tuple[int, int] | None:
         """Return the number and size of the segment that this broker writes, or None if it has no writer."""

@@ -54,11 +54,13 @@ class WriterManager:
         self._log = partition.log
         self._waiting = WaitingBatches(shared.runtime, partition.log.name, shared.blocked_batches)
         self._batches_arrived = asyncio.Event()
+        """Wakes `_admit_waiting`, which passes waiting batches to an open writer."""
         self._reconfigured = asyncio.Event()
         """Set when a change of the topic is complete, so that the writer's policy must be read again."""
         self._is_opening_early = False
         """Whether a writer is wanted although no batch waits for it."""
         self._has_tried_writer = False
+        """Whether this manager has ever begun to open a writer, whose changes the cached log may not show yet."""
         self._needs_transactions = False
         """Whether the next writer must write segments that can hold transactions."""
         self._settings_valid_until = 0.0
@@ -98,8 +100,8 @@ class WriterManager:
         """Give the partition its topic's current metadata, and reconfigure the writer if necessary."""
         partition = self._partition
         old = partition.topic
-        # A change of a topic is applied to its streams before the topic is READY again. Only then may `_follow_policy`
-        # read their settings. This broker may have missed the state in between, so it also compares the two versions.
+        # A topic is not READY while a change is being applied to its streams, and `_follow_policy` must read their
+        # settings only afterwards. A quick change can end before this broker has seen it begin: hence `has_changed`.
         was_changing = old.state is not TopicState.READY
         has_changed = topic.configs != old.configs or min_quorums(topic) != min_quorums(old)
         if topic.state is TopicState.READY and (was_changing or has_changed):
@@ -202,8 +204,9 @@ class WriterManager:
         await self._log.refresh(recovered)
         now = await writer.clock.bounds()
         producers = await self._partition.stored_producers(now.latest)
-        # The log and the producers' state that were just read must not come from a later writer of the stream. If in
-        # doubt, ask the metadata store: `confirm_ownership` raises if another writer has opened the stream.
+        # The log and the producers' state that were just read must not come from a later writer of the stream. There
+        # was none if this writer still owns the stream, and the log ends with the segment that its recovery left.
+        # Otherwise ask the metadata store: `confirm_ownership` raises if another writer has opened the stream.
         log_matches_writer = bool(recovered) and self._log.ledger_segments[-1:] == recovered[-1:]
         if not (log_matches_writer and writer.is_owner):
             await writer.confirm_ownership()
@@ -212,12 +215,13 @@ class WriterManager:
     def _start_appending(self, writer: PartitionWriter, producers: ProducerTable) -> Appender:
         """Make a new writer the partition's appender, and give it the batches that have waited for it."""
         partition = self._partition
+        # Tell the writer whether its segments may store producers' batches as they came.
         writer.allow_batches(self._shared.cluster.stores_batches(partition.topic))
         appender = Appender(self._shared, writer, self._log, partition.stable, producers, partition.cache_key)
         partition.appender = appender
         if writer.transactional and not partition.stable.in_use:
             partition.track_transactions()
-        partition.stable.set_writing(True)
+        partition.stable.set_writing(True)  # from here on, the appender tells it of the records of transactions
         self._is_opening_early = False
 
         # Batches in transactions need a metadata read first. If there are any, `_admit_waiting` takes the whole queue.
@@ -278,8 +282,8 @@ class WriterManager:
         segment, and so a full ensemble of bookies.
         """
         partition = self._partition
-        # Without topic configs, the writer was opened with the right policy. Skipping the first pass then spares a
-        # takeover one metadata read.
+        # A new writer has loaded its stream's policy, but knows nothing of the topic's configs. If there are none, the
+        # first pass can wait, which spares a takeover one metadata read.
         if not partition.topic.configs:
             await self._until_policy_is_due()
         while True:
@@ -319,7 +323,7 @@ class WriterManager:
                 continue
             if not appender.writer.is_owner:  # it may have lost the stream during the reads
                 return
-            needs_new_writer = not self._append_waiting(appender, batches, transactions)
+            needs_new_writer = self._append_waiting(appender, batches, transactions)
             if needs_new_writer:
                 return
 
@@ -348,17 +352,18 @@ class WriterManager:
         return await self._shared.notices.read(producer_ids)
 
     def _append_waiting(self, appender: Appender, batches: list[ProducedBatch], transactions: _Transactions) -> bool:
-        """Append or refuse those of these batches that still wait, oldest first, and return True.
+        """Append or refuse those of these batches that still wait, oldest first. Return whether a new writer is needed.
 
-        Return False instead at a batch in a transaction, if this writer's segments cannot hold transactions. That batch
-        and the later ones stay queued for the next writer.
+        One is needed at a batch in a transaction, if this writer's segments cannot hold transactions. That batch and
+        the later ones then stay queued.
         """
         queue = self._waiting.queue
         for batch in batches:
             still_waits = bool(queue) and queue[0].batch is batch
             if not still_waits:  # it was refused meanwhile, and a later batch may have taken its place
                 continue
-            done = queue[0].done
+
+            # Decide on the batch: it must fit the stream's codec and schema, and its transaction must be open.
             refusal = appender.refusal(batch)
             serial = 0  # that of the batch's transaction, or 0 if it is admitted to none
             if refusal is None and batch.transactional_id is not None:
@@ -369,14 +374,15 @@ class WriterManager:
             is_in_transaction = serial != 0
             if is_in_transaction and not appender.writer.transactional:
                 self._needs_transactions = True
-                return False
-            self._waiting.take_oldest()
+                return True
+
+            done = self._waiting.take_oldest().done
             if refusal is None:
                 appender.append(batch, done, serial)
             else:
                 done(refusal)
         self._waiting.note_progress()
-        return True
+        return False
 
     def _transaction_serial(self, batch: ProducedBatch, transactions: _Transactions) -> int:
         """Return the serial number of a batch's transaction. Raises `Refused` unless it is open for this partition."""
