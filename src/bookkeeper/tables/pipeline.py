@@ -11,7 +11,7 @@ records that the job could not store. They are staged with their batch, and then
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from functools import partial
@@ -83,16 +83,23 @@ class Pipeline:
         self._run = run
         self._siblings = siblings
         self._on_progress = on_progress
-        self._reads = read_options(plan)
-        self._values = _declared_columns(plan, declared)
+        self._read_options = read_options(plan)
+        self._initial_columns = _declared_columns(plan, declared)
+
+        # What the run remembers across errors.
         self._bindings = _bindings(plan)
         self._open_transactions = OpenTransactions(follow=plan.follow)
         self._end: End | None = None
         """The source's end at the start of this run. A job that runs once stops there."""
+        self._has_opened = False
+        """Whether `_open` has ever succeeded in this run."""
+
+        # The open tables and source, and their progress.
         self._opened: _Opened | None = None
         self._connections = ExitStack()
-        self._has_opened = False
+        """Closes the tables that `_open_table` has opened."""
         self._commits_checked_at = 0.0
+        """When the tables were last checked for overwritten commits, by the monotonic clock."""
         self._subscriber_is_behind = False
         """Whether the last step has committed a batch, past which the subscriber has not advanced yet."""
 
@@ -124,7 +131,7 @@ class Pipeline:
     def _open(self, connected: Connected[Namespace]) -> _Opened:
         """Open the tables, check that this job may write them, prepare them for a run, and open the source."""
         plan = self.plan
-        table = self._open_table(plan.table, _job(plan), self._values)
+        table = self._open_table(plan.table, _job(plan), self._initial_columns)
         dead_letters = None
         cleaners = {table: Cleaner(table)}
         if plan.dead_letters is not None:
@@ -134,34 +141,41 @@ class Pipeline:
         writer = BatchWriter(plan, self._declared, table, dead_letters, self._siblings)
         streams = self._find_streams(connected)  # raises for a missing source, before a table is created
 
-        for written_table in cleaners:  # the main table, and that of the dead letters
-            written_table.load()  # creates it if necessary
-            written_table.check_commits()  # raises if another writer has overwritten an earlier commit
-            written_table.check_folder()  # raises if a new table would share its folder with another
+        _load_and_check(cleaners.keys())
         if table.is_new:
-            self._adopt_omissions(connected, table, stream=min(streams))  # any one stream of the source will do
+            self._inherit_omissions(table)
+            self._check_omissions(connected, table, stream=min(streams))  # any one stream of the source will do
         writer.decoding()  # called only to raise if the options do not fit the table
 
-        for written_table, cleaner in cleaners.items():
-            cleaner.discard_attempts(plan.history)  # deletes the files that failed attempts have left
-            written_table.configure()  # applies the options that differ from those of the last run
-        self._share(table)
-        chosen_by_user = self._reads.source_id
-        subscriber = chosen_by_user or self._own_subscriber(connected, table, streams)
-        self.report = replace(self.report, subscriber=subscriber)
-        if plan.mode == LATEST:
-            self._audit_keys(table)
-
+        subscriber = self._prepare_run(connected, table, cleaners, streams)
         source = self._open_source(connected, subscriber)
         self._has_opened = True
         self._commits_checked_at = time.monotonic()
         return _Opened(table, writer, source, cleaners)
 
+    def _prepare_run(
+        self, connected: Connected[Namespace], table: Table, cleaners: dict[Table, Cleaner], streams: list[str]
+    ) -> str:
+        """Make the loaded tables ready for batches, and return the name of the job's subscriber.
+
+        `table` is the main one among the keys of `cleaners`, and `streams` are those of the source.
+        """
+        for written_table, cleaner in cleaners.items():
+            cleaner.discard_attempts(self.plan.history)  # deletes the files that failed attempts have left
+            written_table.configure()  # applies the options that differ from those of the last run
+        self._tell_siblings(table)
+        chosen_by_user = self._read_options.source_id
+        subscriber = chosen_by_user or self._own_subscriber(connected, table, streams)
+        self.report = replace(self.report, subscriber=subscriber)
+        if self.plan.mode == LATEST:  # the mode that keeps one row per key
+            self._audit_keys(table)
+        return subscriber
+
     def _find_streams(self, connected: Connected[Namespace]) -> list[str]:
         """Return the streams that the source had at the start of this run. The first call finds them, and `_end`."""
         if self._end is None:
             # A job that runs once stops at this end, so it waits until all acknowledged records are visible.
-            self._end = Source(connected, self._reads).end(acknowledged=not self.plan.follow)
+            self._end = Source(connected, self._read_options).end(acknowledged=not self.plan.follow)
         return list(self._end.positions)
 
     def _open_source(self, connected: Connected[Namespace], subscriber: str) -> Source:
@@ -170,7 +184,9 @@ class Pipeline:
         end = None if plan.follow else self._end
         # An aligned batch ends at the same time in all partitions, so that few changes of a backlog arrive late.
         aligned = plan.debezium and plan.mode == LATEST
-        return Source(connected, self._reads, subscriber, end, aligned=aligned, parallelism=self._run.parallelism)
+        return Source(
+            connected, self._read_options, subscriber, end, aligned=aligned, parallelism=self._run.parallelism
+        )
 
     def _open_table(self, name: str, job: dict[str, object], columns: DataType) -> Table:
         """Return a table, not yet loaded, that `close` closes. `job` has the settings that it must be created with."""
@@ -185,21 +201,23 @@ class Pipeline:
         duplicates = table.state.duplicate_keys or 0
         self.report = replace(self.report, key_warnings=warnings, duplicate_keys=duplicates)
 
-    def _share(self, table: Table) -> None:
+    def _tell_siblings(self, table: Table) -> None:
         """Let the other tables of the pattern know which fields this one omits."""
         if self._siblings is not None:
             self._siblings.update(self.plan.source, table.state)
 
-    def _adopt_omissions(self, connected: Connected[Namespace], table: Table, stream: str) -> None:
-        """Keep a new table from storing fields that related tables omit.
-
-        The table inherits the omissions of the pattern's other tables. Raises `OptionError` if another table of the
-        same source omits further fields. Such tables are found among the subscribers of `stream`, one of the source's
-        streams, because the name of a table's subscriber includes the fields that the table omits.
-        """
+    def _inherit_omissions(self, table: Table) -> None:
+        """Make a new table omit the fields that the pattern's other tables omit, and default to their erasure limit."""
         if self._siblings is not None:
-            self._share(table)
+            self._tell_siblings(table)  # first, or `inheritance` would read this table's state from its store
             table.inherit(*self._siblings.inheritance())
+
+    def _check_omissions(self, connected: Connected[Namespace], table: Table, stream: str) -> None:
+        """Raise `OptionError` if a new table would store fields that another table of the same source omits.
+
+        Such tables are found among the subscribers of `stream`, one of the source's streams, because the name of a
+        table's subscriber includes the fields that the table omits.
+        """
         subscribers = connected.run(connected.client.subscriptions(stream).list())
         check_other_tables(table, subscribers, parse_fields(self.plan.stop_omitting))
 
@@ -221,9 +239,11 @@ class Pipeline:
         The evidence is a subscriber that is missing or ahead of the table. So call this before `Source.release`, which
         overwrites the subscriber's position.
         """
-        only_deletions = self.plan.mode == LATEST  # such a table does not need values that later ones have replaced
+        # A table with one row per key needs no values that later ones have replaced, so only a lost deletion counts.
+        only_deletions = self.plan.mode == LATEST
         while table.state.offset is not None:  # None if the table has read nothing yet
             checked_offset = table.state.offset
+            # Compactions before the table's start (`started_ms`) do not count: it never had the rows that they removed.
             suspect_streams = source.compacted_unread(
                 Offset.from_json(checked_offset), table.state.started_ms, only_deletions=only_deletions
             )
@@ -236,7 +256,7 @@ class Pipeline:
                 source.report_compaction(suspect_streams[0])  # raises, or only logs if the user has allowed losses
                 return
 
-    def _loaded(self, connected: Connected[Namespace]) -> _Opened:
+    def _open_or_reload(self, connected: Connected[Namespace]) -> _Opened:
         """Return the open tables and source, with the main table at its latest version.
 
         They are opened on the first call, and again after an error or a rollback of the table. While they stay open,
@@ -259,22 +279,23 @@ class Pipeline:
 
         The subscriber advances only in the next step, so that a commit that is overwritten meanwhile can be repeated.
         """
-        table, writer, source, _ = self._loaded(connected)
+        table, writer, source, _ = self._open_or_reload(connected)
         self._check_compaction(table, source)
-        has_more_work = _finish_previous_batch(table, writer)
+        upkeep_remains = _finish_previous_batch(table, writer)
 
         polled_at = time.time()
-        stored = table.state.offset
-        reached = source.initial_offset() if stored is None else Offset.from_json(stored)
+        stored_offset = table.state.offset  # None if the table has read nothing yet
+        reached = source.initial_offset() if stored_offset is None else Offset.from_json(stored_offset)
         source.release(reached)  # advances the subscriber past the previous batch
         batch = source.next_batch(reached)
         self._subscriber_is_behind = batch is not None
         if batch is None:
             self._expire_notes(table, polled_at)
+            has_more_work = upkeep_remains
         else:
             self._store_batch(table, writer, source, batch, reached)
             reached = batch.end
-            upkeep_remains = writer.finish()
+            upkeep_remains = writer.finish()  # this batch's upkeep, which includes what remained of the previous one
             was_cut_short = batch.complete_as_of is None  # it does not reach the end of the source
             has_more_work = upkeep_remains or was_cut_short
 
@@ -302,14 +323,18 @@ class Pipeline:
         """Update the report and the pattern's other tables after a successful step, which has ended at `reached`."""
         for warning in self.report.key_warnings:
             table.notify(warning)  # logs each only once per run
-        self._share(table)
-        if self._open_transactions.is_check_due(time.monotonic(), has_more_work=has_more_work):
-            found = source.blockages(reached)  # the open Kafka transactions that hold records back
-            self.report = self._open_transactions.record_check(found, time.monotonic(), self.report)
+        self._tell_siblings(table)
+        self._report_open_transactions(source, reached, has_more_work=has_more_work)
         self.succeeded = time.time()
         remembered = table.format.binding.flags()  # the options that the table has stored, as on a command line
         self.report = replace(self.report, holds_retention=source.holds_retention, remembered_options=remembered)
         self._report_progress(table, lag=source.lag(reached))
+
+    def _report_open_transactions(self, source: Source, reached: Offset, *, has_more_work: bool) -> None:
+        """If a check is due, put the open Kafka transactions that hold back records after `reached` into the report."""
+        if self._open_transactions.is_check_due(time.monotonic(), has_more_work=has_more_work):
+            found = source.blockages(reached)
+            self.report = self._open_transactions.record_check(found, time.monotonic(), self.report)
 
     def _count(self, stored: Stored) -> None:
         """Add a committed batch to the report, which has a total for each field of `Stored`."""
@@ -345,6 +370,14 @@ class Pipeline:
             is_main_table = table is self._opened.table  # the report does not cover that of the dead letters
             if has_cleaned and is_main_table:
                 self.report = replace(self.report, erasure_delays=cleaner.delays)
+
+
+def _load_and_check(tables: Iterable[Table]) -> None:
+    """Load the tables that the job writes, and raise if it is not safe to write one."""
+    for table in tables:
+        table.load()  # creates it if necessary
+        table.check_commits()  # raises if another writer has overwritten an earlier commit
+        table.check_folder()  # raises if a new table would share its folder with another
 
 
 def _finish_previous_batch(table: Table, writer: BatchWriter) -> bool:

@@ -22,10 +22,11 @@ class ArchiveCursor:
         self._unread: deque[StoredRecords] = deque()
         """Entries that were taken from the file, and did not fit a response."""
 
-    async def read(self, position: int, max_bytes: int) -> list[StoredRecords]:
+    async def read(self, first_record: int, max_bytes: int) -> list[StoredRecords]:
         """Return the next entries, up to the one that reaches `max_bytes`. The result is empty at the end of the file.
 
-        Entries that end before `position`, which counts the segment's records from 1, are skipped.
+        Entries that are empty or end before `first_record` are skipped. That number, like each of an entry's
+        `positions`, counts the segment's records from 1.
         """
         found: list[StoredRecords] = []
         size = 0
@@ -33,7 +34,7 @@ class ArchiveCursor:
             records = await self._next_entry()
             if records is None:
                 break
-            if records and records.positions[-1] >= position:
+            if records and records.positions[-1] >= first_record:
                 found.append(records)
                 size += sum(map(len, records.payloads)) + RECORD_OVERHEAD * len(records.payloads)
         return found

@@ -95,6 +95,17 @@ class _OpenLedger(NamedTuple):
     reader: LedgerReader
 
 
+class _Lists(NamedTuple):
+    """The segment lists of one update, which the log takes over together if that succeeds."""
+
+    segments: list[SegmentMetadata]
+    """The next value of `PartitionLog.segments`."""
+    ledger_segments: Sequence[SegmentMetadata]
+    """The next value of `PartitionLog.ledger_segments`."""
+    ends: Sequence[SegmentMetadata]
+    """The next value of `PartitionLog._ends`."""
+
+
 class PartitionLog:
     """Follows a partition's stream. Calls `on_change` when its offset range or its segments change."""
 
@@ -103,6 +114,7 @@ class PartitionLog:
     ) -> None:
         self.name = name
         self.loaded = False
+        """Whether the segment list has been loaded at least once."""
         self.start = 0
         """The log start offset."""
         self.end = 0
@@ -125,27 +137,35 @@ class PartitionLog:
         self._closed = False
         self._stream: Stream | None = None
         self._loading = asyncio.Lock()
-        self._refreshing = asyncio.Lock()
+        """Held while `_stream` is loaded."""
 
+        # Following the segment list.
+        self._refreshing = asyncio.Lock()
+        """Held while `segments` is updated."""
         self._refreshed: Sequence[SegmentMetadata] | None = None
         """What `refresh` has listed since the watch's last result: empty if it failed, None if it has not run."""
         self._ends: Sequence[SegmentMetadata] = ()
         """The oldest and newest segments, as last loaded from the store. Empty if they may be out of date."""
+        self._watching_truncation: TaskScope | None = None
+
+        # What reads need to know of the segments.
         self._first: SegmentMetadata | None = None
         """The segment that `start` was computed from."""
         self._start_is_exact = True
         """False if `_first` is partly truncated and could not be read. `start` may then be too low."""
         self._compacted_end = 0
         """Compaction may have removed records below this offset."""
-        self._codec_read_at = _NEVER_READ
+        self._keyed_read_at = _NEVER_READ
         """The newest segment's ledger id when `keyed` was last read."""
         self._lost: list[range] = []
         """The lost offsets that reads have found."""
 
+        # Reading ledgers.
         self._ledger: _OpenLedger | None = None
+        """The reader that `open_ledger` has returned last."""
         self._tailing: _Tailing | None = None
-        self._watching_truncation: TaskScope | None = None
 
+        # The cache of `completed_size`.
         self._list_version = 0
         """Rises whenever the segment list may have changed."""
         self._sized_version = -1
@@ -241,25 +261,24 @@ class PartitionLog:
         old_newest = self.segments[-2:]  # a roll changes two segments
 
         listed = await stream.history.store.listed(NEWEST) if given is None else given
-        # `listed` has only the newest segments of a long stream. The oldest ones are needed too, for the log's start.
         may_reuse_oldest = given is not None and only_appended(self.ledger_segments, listed)
-        joined, ends = await self._with_oldest_segments(listed, may_reuse_oldest)
-        segments = with_offsets(joined)  # without the segments whose first offset is unknown
+        lists = await self._with_oldest_segments(listed, may_reuse_oldest)
 
         # Before declaring records lost, rule out that the list is incomplete or out of date.
-        omits_middle = has_gap(segments)
-        if omits_middle and _lacks_records(segments, self.segments, old_end):
-            segments = with_offsets(await stream.history.segments())  # the whole list
-        if not self.lost_records and _lacks_records(segments, self.segments, old_end):
+        omits_middle = has_gap(lists.segments)
+        if omits_middle and _lacks_records(lists.segments, self.segments, old_end):
+            whole_list = await stream.history.segments()
+            lists = lists._replace(segments=with_offsets(whole_list))
+        if not self.lost_records and _lacks_records(lists.segments, self.segments, old_end):
             if given is not None:  # that list may be older than the last append, so start again from the store
                 await self._update()
                 return
             self.lost_records = True
             self._on_change()
 
-        await self._prepare_for(segments)
-        await self._switch_to(segments, listed, ends)
-        has_changed = self.start != old_start or segments[-2:] != old_newest
+        await self._prepare_for(lists.segments)
+        await self._switch_to(lists)
+        has_changed = self.start != old_start or lists.segments[-2:] != old_newest
         if has_changed or not was_loaded:
             self._on_change()
 
@@ -270,41 +289,37 @@ class PartitionLog:
         # `keyed` is otherwise loaded by the next read. If the log is in use, load it now, so that consumers continue
         # if the metadata store fails later.
         has_native_writer = _open_native_segment(segments) is not None
-        has_loaded_codec = self._codec_read_at != _NEVER_READ
-        if has_native_writer or has_loaded_codec:
+        has_loaded_keyed = self._keyed_read_at != _NEVER_READ
+        if has_native_writer or has_loaded_keyed:
             await self._load_codec(segments)
 
-    async def _switch_to(
-        self, segments: list[SegmentMetadata], listed: Sequence[SegmentMetadata], ends: Sequence[SegmentMetadata]
-    ) -> None:
-        """Store new values of `segments`, `ledger_segments` (`listed`) and `_ends`, and follow the log from there."""
-        self._set_segments(segments, listed)
-        self._ends = ends
+    async def _switch_to(self, lists: _Lists) -> None:
+        """Make these the log's segment lists, and start or stop the background tasks as they require."""
+        self._set_segments(lists.segments, lists.ledger_segments)
+        self._ends = lists.ends
         if self.loaded and self.transactional:
             # `_set_segments` may have advanced `end` past records of an open transaction. Notify before the next await,
             # so that no fetch takes those records for stable ones.
             self._on_change()
         self._watch_truncation()
-        await self._tail(_open_native_segment(segments))
+        await self._tail(_open_native_segment(lists.segments))
         self.loaded = True
 
-    async def _with_oldest_segments(
-        self, listed: Sequence[SegmentMetadata], may_reuse_oldest: bool
-    ) -> tuple[Sequence[SegmentMetadata], Sequence[SegmentMetadata]]:
-        """Add the stream's oldest segments to a listing of its newest ones.
+    async def _with_oldest_segments(self, listed: Sequence[SegmentMetadata], may_reuse_oldest: bool) -> _Lists:
+        """Complete a listing, which has only the newest segments of a long stream, with the oldest ones.
 
-        The oldest are loaded from the store, unless `may_reuse_oldest` is set and the cached `_ends` is recent enough.
-
-        Returns `(joined, ends)`. `ends` is the next value of `_ends`, which the caller sets if its update succeeds.
+        Those decide the log's start. They are loaded from the store, unless `may_reuse_oldest` is set and the cached
+        `_ends` is recent enough. `with_offsets` drops the segments whose first offset is unknown.
         """
-        known_ends = self._ends
+        cached_ends = self._ends
         self._ends = ()  # if this update fails, the next one must not reuse a list that may be out of date
         if may_reuse_oldest:
-            joined = _continued(known_ends, listed)
+            joined = _continued(cached_ends, listed)
             if joined:
-                return joined, known_ends
-        ends = await self.stream.history.ends(listed)
-        return ends, ends
+                # The cache stays as it was loaded, because `_continued` judges its age by the segments started since.
+                return _Lists(with_offsets(joined), listed, ends=cached_ends)
+        loaded_ends = await self.stream.history.ends(listed)
+        return _Lists(with_offsets(loaded_ends), listed, ends=loaded_ends)
 
     async def _catch_up_with_epoch(self, segments: Sequence[SegmentMetadata]) -> None:
         """Reload the broker's leader epoch if a new segment was written in a later one.
@@ -334,14 +349,14 @@ class PartitionLog:
     async def _load_codec(self, segments: Sequence[SegmentMetadata]) -> None:
         """Update `keyed` from the stream's settings, unless that was done since the newest of these segments began.
 
-        Once per segment is enough, because a changed setting applies only to new segments.
+        The setting is the stream's *codec*. Once per segment is enough, because a change applies only to new segments.
         """
-        if segments and segments[-1].ledger_id != self._codec_read_at:
+        if segments and segments[-1].ledger_id != self._keyed_read_at:
             keyed = await self.stream.history.keyed()
             # Raises if the stream was renamed or deleted. Its settings went with it, so `keyed` could be wrong.
             await self.stream.segments.check_identity()
             self.keyed = keyed
-            self._codec_read_at = segments[-1].ledger_id
+            self._keyed_read_at = segments[-1].ledger_id
 
     # --- the start of the log ---
 
@@ -349,7 +364,7 @@ class PartitionLog:
         """Advance the log start offset if the oldest retained segment has changed.
 
         In a partly truncated segment, finding that offset can take a read of its ledger. If that fails, the segment's
-        first offset is used until `check_not_deleted` corrects it, so that the other segments stay readable.
+        first offset is used until `correct_start` succeeds, so that the other segments stay readable.
         """
         retained = (each for each in segments if each.truncation is not Truncation.TRUNCATED)
         first = next(retained, None)
@@ -368,19 +383,16 @@ class PartitionLog:
         self.start = max(self.start, start)
         self._first = first
 
-    async def check_not_deleted(self, segment: SegmentMetadata, offset: int) -> None:
-        """Correct the log start offset if necessary, and raise `StreamStateError` if this segment's offset is below it.
+    async def correct_start(self, segment: SegmentMetadata) -> None:
+        """Before a read of a partly truncated segment, compute the log start offset again if it may be too low.
 
-        `start` needs correcting if `_update_start` could not read the partly truncated oldest segment. It may then be
-        too low. So a call for that segment computes it again, and fails if the segment is still unreadable.
+        It may be if `_update_start` could not read that segment. Raises if the segment is still unreadable.
         """
         if not self._start_is_exact and segment.truncation is Truncation.PARTLY:
             start = await start_offset(self.stream.history, [segment])
             self.start = max(self.start, start)
             if segment == self._first:  # another version of the segment's metadata may be truncated at another offset
                 self._start_is_exact = True
-        if offset < self.start:
-            raise StreamStateError(f"offset {offset} was deleted while it was being read")
 
     def is_as_written(self, offset: int) -> bool:
         """Return whether a cached copy of the records from a retained offset on may be served.
@@ -540,9 +552,9 @@ class PartitionLog:
 
         It also brings `keyed` up to date, which the caller needs in order to decode the segment's records.
         """
-        # Load the codec before choosing a segment, because an open one may be completed during the await. A new segment
-        # may start then too, hence the loop.
-        while self.segments and self.segments[-1].ledger_id != self._codec_read_at:
+        # Load `keyed` before choosing a segment, because an open one may be completed during the await. It must be
+        # loaded again for each new segment, and one may start during the await too, hence the loop.
+        while self.segments and self.segments[-1].ledger_id != self._keyed_read_at:
             await self._load_codec(self.segments)
         await self._load_omitted(offset)
         segment = self._last_starting_by(offset)
@@ -830,16 +842,20 @@ def _lacks_records(segments: Sequence[SegmentMetadata], earlier: Sequence[Segmen
     ends_too_early = segments[-1].completed and end_offset(segments[-1]) < end
     if ends_too_early:
         return True
-    # Recovery may have dropped a segment that was open, and new records may have reused its offsets since.
-    for old in earlier[-2:]:
-        had_open_records = not old.completed and old.sequence_id < end
-        has_expired = old.sequence_id < segments[0].sequence_id
-        if not had_open_records or has_expired:
-            continue
-        is_still_listed = any(each.holds(old) for each in reversed(segments))
-        if not is_still_listed:
-            return True
-    return False
+    return any(_was_dropped(old, segments, end) for old in earlier[-2:])  # only the last two can have been open
+
+
+def _was_dropped(old: SegmentMetadata, segments: Sequence[SegmentMetadata], end: int) -> bool:
+    """Return whether recovery has dropped from `segments` a segment that was open, with records below the offset `end`.
+
+    The end of the list does not reveal that, because new records may have reused the offsets since.
+    """
+    had_open_records = not old.completed and old.sequence_id < end
+    removed_by_retention = old.sequence_id < segments[0].sequence_id
+    if not had_open_records or removed_by_retention:
+        return False
+    is_still_listed = any(each.holds(old) for each in reversed(segments))
+    return not is_still_listed
 
 
 def _compacted_end(segments: Sequence[SegmentMetadata]) -> int:

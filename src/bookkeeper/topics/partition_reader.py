@@ -120,8 +120,9 @@ class PartitionReader:
         was_replaced = segment is not cursor.segment
         if was_replaced:
             await log.refresh()
-        # Raise for a truncated offset, which the steps below would skip as if compaction had removed it.
-        await log.check_not_deleted(segment, offset)
+        await log.correct_start(segment)
+        if offset < log.start:  # it is truncated, and the steps below would skip it as if compaction had removed it
+            raise StreamStateError(f"offset {offset} was deleted while it was being read")
 
         visibility, stop = await self._committed_records(segment, offset, stable)
         read = SegmentRead(segment, offset, log.epoch_of(segment), log.keyed, visibility, stop)
@@ -145,17 +146,19 @@ class PartitionReader:
     ) -> tuple[Visibility, int]:
         """Return which records from an offset on are committed, and the offset at which the read must stop.
 
-        The outcomes of transactions are loaded for a limited range, so the read stops after `PAGE_RECORDS` offsets.
+        Aborted records are stored in a bitmap, with `PAGE_RECORDS` offsets per page. The read stops after that many, so
+        that it loads only a few pages.
+
         If `stable` is None, the consumer also reads uncommitted records: all are visible, and there is no stop.
         """
         # `cleaned` is set once compaction has processed the segment, which removes its aborted records.
         may_have_aborted_records = segment.transactional and segment.cleaned is None
         if stable is None or not may_have_aborted_records:
             return ALL_VISIBLE, MAX_OFFSET
-        end = min(stable, end_offset(segment)) if segment.completed else stable
-        stop = min(end, offset + PAGE_RECORDS)
+        stable_end = min(stable, end_offset(segment)) if segment.completed else stable  # within this segment
+        stop = min(stable_end, offset + PAGE_RECORDS)
         # The last entry starts before `stop`, but may extend beyond it, by less than `PAGE_RECORDS` records.
-        last_entry_end = min(end, stop + PAGE_RECORDS)
+        last_entry_end = min(stable_end, stop + PAGE_RECORDS)
         visibility = await self._log.stream.history.decisions.visibility(segment, offset, last_entry_end)
         return visibility, stop
 
@@ -206,15 +209,16 @@ class PartitionReader:
             return
 
         ledger = await self._readable_range(segment)
-        previous = self._ahead.find_end(ledger.ledger_id, read.offset)  # a read that ended here saves the search
-        if previous is None:
+        # `finish` notes where each read ends. If one has ended at this offset, its next entry saves the search.
+        previous_read = self._ahead.find_end(ledger.ledger_id, read.offset)
+        if previous_read is None:
             first = await self._find_entry(cursor, ledger, read.offset)
         else:
-            first = previous.next_entry
-            read.is_sequential = previous.is_recent
+            first = previous_read.next_entry
+            read.is_sequential = previous_read.is_recent
 
         if first < ledger.end:
-            read.entries = await self._ahead.take((ledger.ledger_id, first))
+            read.entries = await self._ahead.take((ledger.ledger_id, first))  # from `finish` or `read_ahead`
             if not read.entries:
                 read.entries = await self._read_entries(ledger, first, max_bytes)
             read.source = ledger

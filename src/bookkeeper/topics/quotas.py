@@ -128,8 +128,6 @@ class QuotaList(SharedList[Limits]):
     async def change(self, changes: Changes) -> None:
         """Apply changes atomically. The caller has validated them with `check_quota`.
 
-        Then store a receipt: a small ledger from which a restore of older metadata repeats the changes.
-
         Raises `TopicLimitError` and `StreamConflictError`.
         """
 
@@ -142,10 +140,15 @@ class QuotaList(SharedList[Limits]):
         # After a restore, wait until older receipts have been repeated, or they could undo this change.
         await self._namespace.context.gate.enter()
         await transact(self._tree, apply)
+        await self._store_receipt_for(changes)
 
-        # A restore orders receipts by their `stamp`: the write id of the quotas' record, which grows with each change.
-        # The receipt takes both that id and the limits from one new read, and not from `changes`. So the two match even
-        # if another client has changed the quotas since.
+    async def _store_receipt_for(self, changes: Changes) -> None:
+        """Store a receipt for applied changes: a small ledger from which a restore of older metadata repeats them.
+
+        A restore orders these receipts by the write id of the quotas' record (`stamp`), which grows with each change.
+        """
+        # Take both that id and the limits from one new read, and only the keys from `changes`. So the id and the limits
+        # match even if another client has changed the quotas since.
         node, stored = await self.load()
         if node is not None:
             rows = [(*key, stored.value.get(key)) for key in changes]  # the limit is None for a removed quota

@@ -43,7 +43,7 @@ from ...errors import (
     StreamStateError,
 )
 from ...metadata.transactions import Conflict, TreeTransaction, transact
-from ...metadata.tree import Node
+from ...metadata.tree import Node, Operation
 from ...metadata.versions import Version
 from ...runtime.concurrency import gather_bounded
 from ..catalog.locks import LogLock
@@ -53,6 +53,7 @@ from ..context import NamespaceContext
 from ..dlsn import DLSN
 from ..errors import EpochConflictError, StagingLostError
 from ..formats.label import Kind, Label, LedgerLabel, StreamLabel, as_written
+from ..formats.segment import SegmentMetadata
 from ..formats.sink_marker import Decision, Marker, PublishKey, State, decide, decode_marker, encode_marker
 from ..segments.recovery import recover_stream
 from ..settings import policy_of
@@ -148,10 +149,13 @@ class _StreamLocks:
         self._held: dict[str, _Locked] = {}
 
     async def acquire(self, names: Collection[str]) -> Mapping[str, _Locked]:
-        """Return these streams with their locks, which are taken in the order of the names to avoid a deadlock."""
+        """Make sure that these streams are locked, and return all locked streams by name.
+
+        Locks are taken in the order of the names, to avoid a deadlock with another publisher.
+        """
         holds_all = self._held.keys() >= set(names)
         if not holds_all:
-            await self.aclose()  # taking only the missing locks could break that order
+            await self.aclose()  # start afresh, because taking only the missing locks could break that order
             for name in sorted(names):
                 self._context.check_writable()
                 stream = await Stream.load(self._context, name)
@@ -337,7 +341,8 @@ class Publisher:
         If that is too much for one transaction, make `tx` commit the drafts as parts instead, and return None.
         """
         now_ms = self._runtime.wall_ms()
-        attached = await self._attach(tx, request.drafts, locked, now_ms, has_marker=sink is not None)
+        is_new_batch = sink is not None  # `_attempt` has seen that in the sink's marker. Without one, it is unknown.
+        attached = await self._attach(tx, request.drafts, locked, now_ms, is_new_batch=is_new_batch)
         if attached.were_there:
             return await self._acknowledge_existing(tx, attached, sink)
         if request.supersede:
@@ -353,8 +358,7 @@ class Publisher:
             take_tokens(tx, run.path, _staged_ids(request.drafts))
 
         operations = await tx.operations()
-        is_within_own_limit = len(operations) <= OPERATIONS_PER_SEGMENT * SEGMENTS_PER_TRANSACTION
-        if is_within_own_limit and tx.limits.fits(operations):
+        if _fits_one_transaction(tx, operations):
             label = self._label(attached.labels, sink, marker)
             if request.supersede:
                 label = replace(label, overwrites=True)
@@ -387,7 +391,7 @@ class Publisher:
         locked: Mapping[str, _Locked],
         now_ms: int,
         *,
-        has_marker: bool = False,
+        is_new_batch: bool = False,
         is_committed: bool = False,
     ) -> _Attached:
         """Make `tx` append the drafts to their streams as segments, and return the numbers and labels of those.
@@ -395,14 +399,14 @@ class Publisher:
         If an earlier publish has appended them all, return those segments instead, with `were_there` set. A publish
         is atomic, so finding them in only some of the streams raises `IncorrectParameterError`.
 
-        - `has_marker`: the caller has checked in the sink's marker that this batch is not a repetition.
+        - `is_new_batch`: the caller has checked in the sink's marker that this batch is not a repetition.
         - `is_committed`: the drafts are one part of a publish that is already committed.
         """
         appended = _Attached()
         existing = _Attached(were_there=True)
         for name, stream_drafts in sorted(drafts.items()):
             in_stream = await self._attach_to_stream(
-                tx, stream_drafts, locked[name], now_ms, has_marker=has_marker, is_committed=is_committed
+                tx, stream_drafts, locked[name], now_ms, is_new_batch=is_new_batch, is_committed=is_committed
             )
             group = existing if in_stream.were_there else appended
             group.spans[name] = in_stream.span
@@ -420,7 +424,7 @@ class Publisher:
         locked: _Locked,
         now_ms: int,
         *,
-        has_marker: bool,
+        is_new_batch: bool,
         is_committed: bool,
     ) -> _AttachedToStream:
         """Make `tx` append drafts to one stream, unless they are its segments already. Return the segments' numbers
@@ -428,21 +432,16 @@ class Publisher:
         stream, lock = locked
         label = await stream.settings.describe(stream.records)
         store = stream.segments.owned(lock)
-        # `already_there` normally searches the whole segment list for these ledgers. That is needless if the marker has
-        # ruled out a repetition, and all ledgers are staged: a second publish would then fail for lack of their tokens.
-        if has_marker and all(draft.staged for draft in drafts):
+        # Detecting a repetition takes the whole segment list. The newest segments suffice if the batch is new and its
+        # ledgers are staged: had another batch published one, its token would be gone, and the commit would fail.
+        if is_new_batch and all(draft.staged for draft in drafts):
             store.read_only_newest(len(drafts))
         await recover_stream(store, now_ms)  # completes any open segment, since the new ones must follow it
         state = await store.load()
 
         existing_span = already_there(state, drafts)
         if existing_span is not None:
-            _, last_number = existing_span
-            # A merge may have absorbed the last of these segments since. `as_written` recovers that segment's original
-            # metadata from the segment that holds it now.
-            holder = next(segment for segment in state.segments if segment.last_number >= last_number)
-            last_published = as_written(holder, last_number)
-            return _AttachedToStream(existing_span, label.with_segments(previous=last_published), were_there=True)
+            return _found_in_stream(state.segments, existing_span, label)
 
         # A committed publish must finish. So it ignores the limit on segments, and `place` increases txids that are too
         # low instead of refusing them.
@@ -471,14 +470,14 @@ class Publisher:
             await stream.truncation().supersede(tx, first_number)
 
     def _new_marker(
-        self, request: _Request, sink: _Sink, run: Run | None, spans: Mapping[str, tuple[int, int]], now_ms: int
+        self, request: _Request, sink: _Sink, staging_run: Run | None, spans: Mapping[str, tuple[int, int]], now_ms: int
     ) -> Marker:
         """Return the marker that records this publish as done. `spans` has each stream's first and last new segment."""
         assert request.key is not None
         return Marker(
             epoch=request.key.epoch,
             run=self.new_run(),  # identifies this attempt, and names the run of its parts if it needs any
-            staged=None if run is None else run.name,
+            staged=None if staging_run is None else staging_run.name,
             fingerprint=request.key.fingerprint,
             query=request.key.query,
             streams=spans,
@@ -499,14 +498,16 @@ class Publisher:
         return replace(label, sink=sink.name, marker=encode_marker(marker).decode(), follows=sink.marker_text)
 
     @asynccontextmanager
-    async def _receipt(self, label: Label, drafts: Drafts | None = None, *, pinned: bool = True) -> AsyncIterator[None]:
+    async def _receipt(
+        self, label: Label, drafts: Drafts | None = None, *, pinned: bool = True, about_streams: Collection[str] = ()
+    ) -> AsyncIterator[None]:
         """Store a receipt with this label before the block, and confirm it if the block succeeds.
 
         The receipt is replicated like the stream with the highest ack quorum, so that it is as durable as the records.
 
-        - `drafts`: their ledgers are added to the label. If the label has no streams, the streams that `drafts` names
-          decide the replication.
+        - `drafts`: their ledgers are added to the label.
         - `pinned`: keep the receipt for as long as it describes the sink's latest publish.
+        - `about_streams`: the names of the streams that decide the replication, if the label has no streams.
         """
         context = self._context
         drafts = drafts or {}
@@ -516,7 +517,7 @@ class Publisher:
         if label.streams:
             policies = [policy_of(stream) for stream in label.streams]
         else:
-            policies = [await context.settings(name).policy() for name in drafts]
+            policies = [await context.settings(name).policy() for name in about_streams]
 
         if policies:
             safest = max(policies, key=lambda policy: context.ledgers_for(policy).replication.ack_quorum)
@@ -561,8 +562,7 @@ class Publisher:
 
         # The label describes no change. Its `follows` says that this marker was found in the store.
         label = replace(self._label(streams=[]), sink=sink, follows=encode_marker(marker).decode())
-        streams_without_drafts: Drafts = dict.fromkeys(marker.streams, ())  # they decide the receipt's replication
-        async with self._receipt(label, streams_without_drafts, pinned=needs_pin):
+        async with self._receipt(label, pinned=needs_pin, about_streams=marker.streams):
             pass  # there is nothing to commit between storing the receipt and confirming it
 
         # Make `is_confirmed` true from now on, unless parts remain: the final marker then needs a pinned receipt too.
@@ -586,11 +586,7 @@ class Publisher:
         longer abandon them.
         """
         parts_run = run_path(sink.path, marker.epoch, marker.run)
-        await begin_run(self._tree, parts_run, marker.query, marker.time)
-        self._own_drafts = {draft: draft for draft in _flatten(drafts)}  # so that `_read_part` finds the originals
-        parts = self._encode_parts(drafts, parts_run, marker)
-        for number, part in enumerate(parts):
-            await add_part(self._tree, parts_run, number, part)
+        parts = await self._store_parts(drafts, parts_run, marker)
 
         unfinished = replace(marker, state=State.PUBLISHING, streams={}, parts=len(parts))
         store_marker(tx, sink.path, unfinished)
@@ -603,18 +599,33 @@ class Publisher:
         label = replace(label, parts=[part.decode() for part in parts])
         await tx.hold(self._receipt(label, drafts))  # stored now, and confirmed after the commit
 
-    def _encode_parts(self, drafts: Drafts, run: str, marker: Marker) -> list[bytes]:
+    async def _store_parts(self, drafts: Drafts, parts_run: str, marker: Marker) -> list[bytes]:
+        """Begin a run at the path `parts_run`, store the drafts in it as parts, and return those.
+
+        This happens outside the transaction. Until that commits, no marker points to the parts.
+        """
+        await begin_run(self._tree, parts_run, marker.query, marker.time)
+        self._own_drafts = {draft: draft for draft in _flatten(drafts)}  # so that `_read_part` finds the originals
+        parts = self._encode_parts(drafts, parts_run, marker)
+        for number, part in enumerate(parts):
+            await add_part(self._tree, parts_run, number, part)
+        return parts
+
+    def _encode_parts(self, drafts: Drafts, parts_run: str, marker: Marker) -> list[bytes]:
         """Split drafts into parts that each fit one transaction. A part is a JSON list of [stream name, draft] pairs.
 
         The part size is the largest of a few candidates at which every part fits. One that did not would fail after the
-        commit point, and block its sink. `marker` is the marker of the whole publish, which grows with each part.
+        commit point, and block its sink.
+
+        The path `parts_run` and the whole publish's `marker` serve only to estimate the size of a part's transaction,
+        which writes the marker and deletes tokens under a run's path.
         """
         rows = []
         for name, stream_drafts in sorted(drafts.items()):
             rows += [(name, draft.to_json()) for draft in stream_drafts]
         names = [name for name, _ in rows]
         marker_bytes = len(encode_marker(marker))
-        fits = partial(fits_one_publish, self._tree.limits, self._namespace, run, marker_bytes=marker_bytes)
+        fits = partial(fits_one_publish, self._tree.limits, self._namespace, parts_run, marker_bytes=marker_bytes)
         for size in (SEGMENTS_PER_TRANSACTION, *SMALLER_PARTS):
             parts = [slice(start, start + size) for start in range(0, len(rows), size)]
             if all(fits(names[part]) for part in parts):
@@ -683,6 +694,12 @@ class Publisher:
         return drafts
 
 
+def _fits_one_transaction(tx: TreeTransaction, operations: Sequence[Operation]) -> bool:
+    """Return whether these operations are within both the publisher's own limit and those of the store."""
+    is_within_own_limit = len(operations) <= OPERATIONS_PER_SEGMENT * SEGMENTS_PER_TRANSACTION
+    return is_within_own_limit and tx.limits.fits(operations)
+
+
 def _check_can_split(request: _Request, attached: _Attached, *, operation_count: int) -> None:
     """Raise `RecordTooLarge` if a publish that is too large for one transaction cannot be done in parts either."""
     if request.supersede:  # parts become visible one by one, so they cannot replace the old records atomically
@@ -692,6 +709,20 @@ def _check_can_split(request: _Request, attached: _Attached, *, operation_count:
         )
     if request.key is None:  # parts need a sink's marker, from which another client can finish them
         raise RecordTooLarge("too many segments for one transaction: pass a key with a sink and an epoch")
+
+
+def _found_in_stream(
+    segments: Sequence[SegmentMetadata], span: tuple[int, int], label: StreamLabel
+) -> _AttachedToStream:
+    """Describe the segments numbered `span`, which an earlier publish has appended to a stream with these `segments`.
+
+    The label gets no new segments. It names the last published one as the segment that the stream already has.
+    """
+    _, last_number = span
+    # A merge may have absorbed that segment since. `as_written` recovers its original metadata from the merged one.
+    holder = next(segment for segment in segments if segment.last_number >= last_number)
+    last_published = as_written(holder, last_number)
+    return _AttachedToStream(span, label.with_segments(previous=last_published), were_there=True)
 
 
 def _marker_in(node: Node, path: str) -> Marker | None:
