@@ -527,6 +527,33 @@ class Unsupported(MetadataError):
     """The store does not support this operation."""
 
 
+# --- object storage (spec tiering) --------------------------------------------------
+
+
+class BucketError(BookKeeperError):
+    """Base class of the errors of a cluster's bucket."""
+
+
+class BucketUnavailable(BucketError):
+    """The bucket failed or refused a request, or did not respond. A change may still take effect."""
+
+
+class NoSuchObject(BucketError, NotFoundError):
+    """The bucket has no object with this key."""
+
+
+class ObjectChanged(BucketError):
+    """A conditional write was refused: the object exists, or no longer has the expected version."""
+
+
+class DamagedObject(BucketError):
+    """An object that a ledger needs is missing, or fails its checksum."""
+
+
+class NotBucketOwner(BucketError):
+    """This cluster does not own the bucket, so it may neither upload nor delete."""
+
+
 # --- inside a bookie -----------------------------------------------------------------------------
 
 

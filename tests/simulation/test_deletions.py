@@ -8,13 +8,13 @@ import pytest
 
 from bookkeeper import RetentionMode, RetentionPolicy, StreamPolicy, WritePolicy
 from bookkeeper.autorecovery import manual
+from bookkeeper.client.cluster_clock import ClusterClock
 from bookkeeper.errors import IllegalOpError, LockError, StreamConflictError, StreamNotFoundError
 from bookkeeper.metadata.api import ANY
 from bookkeeper.streams import settings
 from bookkeeper.streams.catalog.deletion import LockedDeletion
 from bookkeeper.streams.catalog.offloads import Offloaded
 from bookkeeper.streams.catalog.renaming import Renaming
-from bookkeeper.streams.clock import ClusterClock
 from bookkeeper.streams.ledgers import StreamLedgers
 from bookkeeper.streams.retention.offloaded import OffloadIndex
 from bookkeeper.streams.retention.truncation import Truncation

@@ -25,6 +25,7 @@ from .demotion import Demotion
 from .racks import keep_publishing_racks
 from .rebalancing.relief import Relief
 from .repair import repair_with
+from .tiering.service import Tiering
 from .worker import ReplicationWorker
 
 log = logging.getLogger(__name__)
@@ -57,6 +58,7 @@ class AutoRecovery:
         self.pace = Pace(runtime, config.replicationRateByBytes, config.replicationTimeShare)
         self.repair = repair_with(runtime, config, driver, client, pace=self.pace)
         self.worker = ReplicationWorker(runtime, config, driver, client, self.repair)
+        self.tiering = Tiering(driver, client, own)
         self.auditor: Auditor | None = None
         """The auditor, while this process is elected."""
         self.running = False
@@ -99,6 +101,7 @@ class AutoRecovery:
         tasks = TaskScope(self._runtime, "autorecovery")
         try:
             tasks.spawn(self._stand_for_election(), name="election")
+            tasks.spawn(self.tiering.run(), name="tiering")
             await self.worker.run()
         finally:
             await tasks.close()
@@ -141,6 +144,7 @@ class AutoRecovery:
         try:
             tasks.spawn(_keep_auditing(self.auditor), name="auditor")
             tasks.spawn(self._relief.run(), name="relief")
+            tasks.spawn(self.tiering.lead(), name="tiering")
             if self._config.publishMachinesAsRacks:
                 tasks.spawn(keep_publishing_racks(self._driver, self._client), name="machines as racks")
             await leadership.lost.wait()

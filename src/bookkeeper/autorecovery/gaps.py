@@ -96,6 +96,13 @@ class GapFinder:
                 return group[0]
         return None
 
+    async def lists_all(self, fragment: Fragment, index: int) -> bool:
+        """Whether the bookie at an ensemble index lists all of its entries. A read may be served from the bucket."""
+        if await self._list(fragment.ensemble[index]) is None:
+            return False
+        async with aclosing(self.missing(fragment, index, verify=False)) as groups:
+            return await anext(groups, None) is None
+
     async def any_damaged(self, bookie: BookieId, entry_ids: Collection[int]) -> bool:
         """Whether a bookie lists one of these entries, but has no intact copy. Raises `BKError` if unreachable."""
         listed = await self._list(bookie) if entry_ids else None

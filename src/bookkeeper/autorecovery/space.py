@@ -76,6 +76,12 @@ class Space:
             bookie for bookie in bookies if self._exceeds(bookie, size + self._on_disk(bookie, self._reserved), limit)
         ]
 
+    async def overfull(self, sizes: Mapping[BookieId, int], limit: float) -> list[BookieId]:
+        """Return the bookies whose disks would be filled beyond the fraction `limit`, if all got their sizes."""
+        for bookie in sizes:
+            await self._measure(bookie)
+        return [each for each in sizes if self._exceeds(each, self._on_disk(each, Counter(sizes)), limit)]
+
     @contextmanager
     def reserved(self, bookies: Collection[BookieId], size: int) -> Iterator[None]:
         """Set `size` bytes aside on each bookie, so that concurrent copies do not plan with the same space."""

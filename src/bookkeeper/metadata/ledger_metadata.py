@@ -12,7 +12,11 @@ from ..types import BookieId, DigestType, LedgerState, Quorums
 CURRENT_FORMAT_VERSION = 3
 
 LOST_ENTRIES = "bookkeeper.lost-entries"
-"""The only key of the custom metadata that changes after a ledger's creation (`lost_entries`)."""
+TIER_RECORD = "bookkeeper.tier"
+LOCAL_RETENTION = "bookkeeper.tier.local"
+
+MUTABLE_KEYS = frozenset({LOST_ENTRIES, TIER_RECORD, LOCAL_RETENTION})
+"""The only keys of the custom metadata that change after a ledger's creation (`lost_entries`, `tier_record`)."""
 
 STREAM_MARK = "bookkeeper.stream.mark"
 """The key of the custom metadata that the ledgers of streams have."""
@@ -139,13 +143,18 @@ def with_token(metadata: LedgerMetadata, ctoken: int) -> LedgerMetadata:
     return metadata._with_state(metadata.state, metadata.last_entry_id, metadata.length, ctoken)
 
 
+def fixed_custom_metadata(metadata: LedgerMetadata) -> dict[str, bytes]:
+    """Return the custom metadata with which the ledger was created."""
+    return {key: value for key, value in metadata.custom_metadata.items() if key not in MUTABLE_KEYS}
+
+
 def same_ledger(one: LedgerMetadata, other: LedgerMetadata) -> bool:
     """Return whether two metadata records describe the same ledger, and not two ledgers that had the same id.
 
     Versions cannot decide this, because ZooKeeper restarts them at 0. So this compares all immutable fields.
     """
     fixed = ("ledger_id", "ctime", "quorums", "digest_type", "password")
-    if {**one.custom_metadata, LOST_ENTRIES: b""} != {**other.custom_metadata, LOST_ENTRIES: b""}:
+    if fixed_custom_metadata(one) != fixed_custom_metadata(other):
         return False
     same_token = one.ctoken == other.ctoken or not (one.ctoken and other.ctoken)
     same_end = not (one.closed and other.closed) or (one.last_entry_id, one.length) == (

@@ -2,6 +2,9 @@
 
 Every bookie is asked, since any may have joined an ensemble after the backup. A ledger ends before the first
 unconfirmed entry that none of them holds. That includes every acknowledged entry of which one replica is left.
+
+A ledger that was imported from the bucket has metadata, so that bookies can serve it. Until a stream adopts it, it
+counts as a ledger without metadata all the same, because nothing but this procedure knows whether it is needed.
 """
 
 from __future__ import annotations
@@ -28,8 +31,9 @@ from ..errors import (
     VersionConflict,
 )
 from ..metadata.api import Versioned
+from ..metadata.cluster_state.tier_record import tier_record, with_tier_record
 from ..metadata.ledger_metadata import LedgerMetadata
-from ..metadata.update import remove_ledger
+from ..metadata.update import remove_ledger, update_ledger
 from ..protocol.digest import digest_for, master_key
 from ..protocol.messages import AddRequest, Flags, ReadRequest
 from ..quorum.distribution import Distribution
@@ -138,7 +142,9 @@ class HeldLedger:
 
     def __init__(self, source: HeldLedgers, ledger_id: int, stored: Versioned[LedgerMetadata] | None) -> None:
         self.id = ledger_id
-        self.stored = stored
+        is_unclaimed = stored is not None and _is_unclaimed(stored.value)
+        self.stored = None if is_unclaimed else stored
+        self._imported = stored if is_unclaimed else None
         self.held: dict[BookieId, int] = {}
         self.entries = 0
         """The entries that any bookie holds, as bits."""
@@ -217,6 +223,11 @@ class HeldLedger:
         """Delete the metadata of a ledger that has no records to lose."""
         await remove_ledger(self._context.driver.ledgers, self.id, check)
 
+    async def delete_if_unclaimed(self) -> None:
+        """Delete the metadata of a ledger that was imported from the bucket, unless a stream has adopted it."""
+        if self._imported is not None:
+            await self.delete(_is_unclaimed)
+
     async def mark_if_incomplete(self) -> bool:
         """Mark a closed ledger for repair if some of its bookies lack entries. Return whether it did."""
         if self.stored is not None and self.closed and (lacking := named_replicas(self.held, self.stored.value)[1]):
@@ -266,6 +277,8 @@ class HeldLedger:
         """Return the id of the last entry that may have been acknowledged."""
         if self.stored is not None and self.closed:
             return self.stored.value.last_entry_id
+        if self._imported is not None:
+            return self._imported.value.last_entry_id
         if self.entries:
             await self.read(self.highest)
         return self._confirmed + lowest(~(self.entries >> self._confirmed + 1))
@@ -273,6 +286,11 @@ class HeldLedger:
     async def adopt(self, label: LedgerLabel | None, end: int) -> None:
         """Store the metadata of the ledger, closed at `end`, and mark it for repair if replicas are missing."""
         if self.closed:
+            return
+        if self._imported is not None:
+            ledgers = self._context.driver.ledgers
+            self.stored = await update_ledger(ledgers, self.id, self._imported, _is_unclaimed, _as_claimed)
+            self._imported = None
             return
         if self.stored is not None:
             metadata = self.stored.value
@@ -343,6 +361,17 @@ class HeldLedger:
 
         await gather_bounded(write, range(self._confirmed + 1, metadata.last_entry_id + 1), WRITTEN_AT_ONCE)
         return failed
+
+
+def _is_unclaimed(metadata: LedgerMetadata) -> bool:
+    record = tier_record(metadata)
+    return record is not None and bool(record.unclaimed)
+
+
+def _as_claimed(metadata: LedgerMetadata) -> LedgerMetadata:
+    record = tier_record(metadata)
+    assert record is not None
+    return with_tier_record(metadata, replace(record, unclaimed=None))
 
 
 class UnreadableEntry(ServiceUnavailable):

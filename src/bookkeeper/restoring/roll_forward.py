@@ -33,7 +33,7 @@ from ..errors import (
 )
 from ..metadata.api import MetadataDriver, Versioned
 from ..metadata.cluster_state.format_level import LEVEL_WITH_RECEIPTS
-from ..metadata.cluster_state.restores import UNREPORTED_REMEDY, RestoreRecords
+from ..metadata.cluster_state.restores import BUCKET_REMEDY, UNREPORTED_REMEDY, RestoreRecords
 from ..metadata.cluster_state.roll_forward import ACCESS, BASELINE, FOUND, MOVED, REPORT, SETTLED, RollForwardState
 from ..metadata.members import HasNodes
 from ..metadata.tree import Check
@@ -138,6 +138,10 @@ async def _bookies(
             "the metadata store was restored, and bookies that may hold newer segments have not reported "
             f"({', '.join(awaited)}); {UNREPORTED_REMEDY}"
         )
+    if status.awaits_bucket:
+        raise MetadataError(
+            f"the metadata store was restored, and the bucket may hold uploads that it lacks; {BUCKET_REMEDY}"
+        )
     needed, known = (await driver.discovery.list_all()).value.difference(without), [*status.reports, *status.unreported]
     return [each for each in known if each in needed or await driver.registration.is_registered(each)]
 
@@ -209,6 +213,9 @@ class _Attempt:
         aside = any(each.displaced and not each.ends for each in lineages)  # no ACL was written for a side name
         closed = {path: new for path, each in topics.items() if (new := each.new_names())}
         await self._finish(report, settled, closed if report.may_lack_decisions or aside else {})
+        for ledger in ledgers:  # only now, because another attempt would have to read them again
+            if ledger.id in settled:
+                await ledger.delete_if_unclaimed()
 
     async def _is_alias(self, lineage: Lineage) -> bool:
         """Return whether only old receipts know a stream, and their segments belong to another stream of the backup."""

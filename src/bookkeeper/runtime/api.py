@@ -34,6 +34,8 @@ from itertools import islice
 from random import Random as Random
 from typing import Any, NoReturn, Protocol, TypeVar
 
+from .objects.api import ObjectStore
+
 T = TypeVar("T")
 
 Buffer = bytes | bytearray | memoryview
@@ -533,6 +535,13 @@ class Runtime(ABC):
 
         Raises `CorruptStorageError` if synced changes are lost. With `must_exist`, that includes a directory without a
         store, and is checked even if `read_only` is set.
+        """
+
+    @abstractmethod
+    def open_objects(self, url: str) -> ObjectStore:
+        """Prepare the access to the objects below a bucket's URL, without a request. The caller closes it.
+
+        Raises `ConfigurationError` for an invalid URL, or if a library is not installed.
         """
 
     def give_way(self, seconds: float = 0.0) -> None:  # noqa: B027 - where workers do not share an interpreter lock

@@ -29,6 +29,7 @@ from .disk.files import RealFiles
 from .disk.kernel_sync import KernelSync
 from .key_value import open_store
 from .network import RealNetwork
+from .objects.api import ObjectStore
 from .threads import Threads
 
 _OF_THREAD: int | None = getattr(resource, "RUSAGE_THREAD", None)  # Linux has it
@@ -88,6 +89,11 @@ class RealRuntime(Runtime):
 
     def open_key_value(self, path: str, options: Mapping[str, Any] | None = None) -> KeyValueStore:
         return open_store(path, options or {}, self.files)
+
+    def open_objects(self, url: str) -> ObjectStore:
+        from .objects.opening import open_objects  # only a cluster with a bucket needs it
+
+        return open_objects(url, self)
 
     def give_way(self, seconds: float = 0.0) -> None:
         time.sleep(max(seconds, GIVE_WAY_SECONDS))

@@ -11,6 +11,7 @@ from typing import Self
 
 from ..client.arguments import LedgerShape
 from ..client.client import BookKeeper
+from ..client.cluster_clock import ClusterClock
 from ..client.context import Placement
 from ..client.deletion import fence_segment
 from ..client.placement.machines import usable
@@ -22,7 +23,6 @@ from ..metadata.ledger_metadata import STREAM_MARK, LedgerMetadata
 from ..metadata.update import remove_ledger, update_ledger
 from ..metadata.versions import Version
 from ..types import BookieId, DigestType, Quorums, WriteFlag
-from .clock import ClusterClock
 from .formats.segment import FIRST_NUMBERED, SegmentMetadata
 
 log = logging.getLogger(__name__)

@@ -12,13 +12,13 @@ from base64 import b64decode, b64encode
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 
+from ..client.cluster_clock import UNKNOWN
 from ..errors import BKError, NoSuchEntryError, NoSuchLedgerError, StreamMetadataError, StreamStateError
 from ..metadata.transactions import TreeTransaction
 from ..metadata.tree import Node
 from ..record_format import RecordFormat, Style
 from .catalog.paths import LogPaths
 from .catalog.streams import store_producer_state
-from .clock import UNKNOWN
 from .context import NamespaceContext
 from .errors import CorruptEntryError
 from .formats.entry import open_unconverted

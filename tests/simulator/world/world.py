@@ -18,7 +18,9 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from bookkeeper.runtime.api import BackgroundSync, File, KeyValueStore, Runtime, Workers
+from bookkeeper.runtime.objects.api import ObjectStore
 
+from .bucket import SimulatedBucket, SimulatedObjects
 from .disk import MachineCrashed, SimulatedDisk, SimulatedFiles
 from .keyvalue import open_store
 from .loop import MACHINE, ResumeOrder, SimulatedLoop, io_callback
@@ -166,6 +168,7 @@ class World:
 
     def __init__(self, seed: int, options: WorldOptions | None = None) -> None:
         self.seed = seed
+        self._buckets: dict[str, SimulatedBucket] = {}
         self.loop = SimulatedLoop(random.Random(f"{seed}/order"))
         self.network_rng = self.rng_for("network")
         self.options = options or WorldOptions()
@@ -193,6 +196,12 @@ class World:
         self._link_changed: list[asyncio.Event] = []
         self._next_port = 40_000
         self._gc_was_enabled = False
+
+    def bucket(self, url: str) -> SimulatedBucket:
+        """Return the objects below a URL. Every URL exists, and is empty at first."""
+        if url not in self._buckets:
+            self._buckets[url] = SimulatedBucket(self)
+        return self._buckets[url]
 
     def rng_for(self, purpose: str) -> random.Random:
         """Return a seeded generator for one purpose. Draws for one purpose do not affect those for another."""
@@ -544,6 +553,9 @@ class SimulatedRuntime(Runtime):
 
     def open_key_value(self, path: str, options: Mapping[str, Any] | None = None) -> KeyValueStore:
         return open_store(self.incarnation.machine.disk, path, options or {})
+
+    def open_objects(self, url: str) -> ObjectStore:
+        return SimulatedObjects(self.world.bucket(url), self.hostname())
 
     def spawn(self, work: Coroutine[Any, Any, T], *, name: str) -> asyncio.Task[T]:
         return self.world.loop.create_task(work, name=f"{self.incarnation.name}/{name}")

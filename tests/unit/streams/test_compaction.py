@@ -23,6 +23,7 @@ from bookkeeper import (
     WritePolicy,
 )
 from bookkeeper.administration.backup.namespaces import read_namespace, write_namespace
+from bookkeeper.client.cluster_clock import ClusterClock, Reading
 from bookkeeper.errors import (
     BKError,
     ConfigurationError,
@@ -35,7 +36,6 @@ from bookkeeper.metadata.tree import TransactionLimits
 from bookkeeper.streams.catalog import paging
 from bookkeeper.streams.catalog.compaction_ledgers import unreferenced
 from bookkeeper.streams.catalog.offloads import Offloaded
-from bookkeeper.streams.clock import ClusterClock, Reading
 from bookkeeper.streams.compaction import compactor, marking, writing
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.errors import CorruptEntryError, EndOfStreamError, TruncatedError

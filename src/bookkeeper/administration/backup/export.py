@@ -22,11 +22,22 @@ from ...errors import (
     ServiceUnavailable,
 )
 from ...metadata.api import MetadataDriver
-from ...metadata.cluster_state.backup_file import BackupWriter, Cluster, Cookie, Header, Ledger, Line, Mark, TreeNode
+from ...metadata.cluster_state.backup_file import (
+    BackupWriter,
+    Cluster,
+    Cookie,
+    Header,
+    Ledger,
+    Line,
+    Mark,
+    SavedBucket,
+    TreeNode,
+)
 from ...metadata.cluster_state.bookie_records import BookieRecords, cluster_directory
 from ...metadata.cluster_state.format_level import read_format_level
 from ...metadata.cluster_state.profile_list import StoredProfiles
 from ...metadata.cluster_state.restores import RestoreRecords
+from ...metadata.cluster_state.tier_config import TierState
 from ...metadata.formats import ledger as ledger_format
 from ...metadata.scan import StoredLedger
 from ...runtime.concurrency import AT_ONCE, concurrently
@@ -47,7 +58,12 @@ async def write_backup(
 ) -> None:
     """Write the cluster's metadata and these namespaces to an open file. Raises `MetadataError`, `OSError`."""
     writer, written = BackupWriter(file.write), 0
-    if await RestoreRecords(driver, header.instance_id).hold() is None:  # else the store itself may lack streams
+    restores = RestoreRecords(driver, header.instance_id)
+    tier = await restores.tier.read()
+    if tier is not None and tier.state in (TierState.ENABLED, TierState.DISABLING):
+        bucket = SavedBucket(url=tier.url, position=tier.position, tuning=tier.tuning)
+        header = header.model_copy(update={"bucket": bucket})
+    if await restores.hold() is None:  # else the store itself may lack streams
         header = header.model_copy(update={"first_id": await driver.restores.next_id()})
     writer.add(header)
     async with aclosing(_records(driver, namespaces)) as records:

@@ -22,6 +22,7 @@ from ...metadata.cluster_state.format_level import raise_format_level
 from ...metadata.cluster_state.profile_list import StoredProfiles
 from ...metadata.cluster_state.restores import Hold, RestoreRecords
 from ...metadata.cluster_state.roll_forward import ACCESS, BASELINE, FOUND, RollForwardState
+from ...metadata.cluster_state.tier_config import restored_config
 from ...metadata.stores.identity import RESTORING
 from ...restoring.access_copy import ACCESS_COPY_FORMAT, AccessCopy
 from ...restoring.baseline import BASELINE_FORMAT, summarise
@@ -105,6 +106,10 @@ async def restore(
         hold = await _suspend_gc(runtime, records)
         if roll_forward:
             await _prepare_roll_forward(runtime, records, hold, uri, await _restored_lines(driver, uri, file, backup))
+    if (bucket := header.bucket) is not None:
+        config = restored_config(bucket.url, bucket.position, bucket.tuning)
+        if not await records.tier.swap(await records.tier.read_versioned(), config):
+            raise BackupError("another process has changed the store during the restore; run the command again")
     if roll_forward and access is not None and access.lists:
         await records.rolling.put(ACCESS, ACCESS_COPY_FORMAT.encode(access))
     kept, loaded = [], 0

@@ -14,6 +14,7 @@ from ...errors import MetadataError
 from ...types import MAX_LEDGER_ID
 from ..values import LedgerLayout
 from .profile_list import ProfileList
+from .tier_config import Position, Tuning
 
 VERSION = 1
 
@@ -38,6 +39,14 @@ class _Signature(_Line):
     version: int
 
 
+class SavedBucket(_Line):
+    """A cluster's bucket, and the position of its `head` at the start of a backup. Later uploads have a higher one."""
+
+    url: str
+    position: Position
+    tuning: Tuning
+
+
 class Header(_Line):
     """The first line of a backup: its format version, cluster, time and ledger layout."""
 
@@ -48,6 +57,8 @@ class Header(_Line):
     layout: LedgerLayout | None
     first_id: LedgerId = 0
     """The ledger id counter at the start, or 0. Streams that are created later have no lower id."""
+    bucket: SavedBucket | None = None
+    """None unless ledgers may have been uploaded."""
 
 
 class Cluster(_Line):
@@ -130,12 +141,17 @@ class BackupWriter:
         if type(line) is Ledger:  # nearly every line, so it bypasses the library
             data = _LEDGER_LINE % (line.id, b"true" if line.open else b"false", b64encode(line.data))
         else:
-            data = line.model_dump_json().encode() + b"\n"
+            data = line.model_dump_json(exclude=_absent_fields(line)).encode() + b"\n"
         self._digest.update(data)
         self._write(data)
 
     def finish(self) -> None:
         self.add(End(sha256=self._digest.hexdigest()))
+
+
+def _absent_fields(line: Line) -> set[str]:
+    """Return the fields that are not written, so that a cluster without a bucket keeps the format of its backups."""
+    return {"bucket"} if isinstance(line, Header) and line.bucket is None else set()
 
 
 def parse_header(text: bytes) -> Header:

@@ -10,7 +10,7 @@ ignores that field, and so holds everything.
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from ...errors import CorruptMetadata, MetadataError, NoSuchBookie, NoSuchRecord, RecordChanged, RecordExists
 from ...record_format import RecordFormat
@@ -19,6 +19,7 @@ from ..api import MetadataDriver, Version, Versioned
 from ..tree import Check, Delete
 from .bookie_records import BookieRecords, Witness, directory_of
 from .roll_forward import RollForwardRecords, RollForwardState
+from .tier_config import StoredTierConfig
 
 SURVEYING = -1
 """The `Witness.hold_ms` of a bookie that has detected a restore, and has not reported yet."""
@@ -27,6 +28,11 @@ UNREPORTED_REMEDY = (
     "start those bookies, or run `bookkeeper shell cookie_delete BOOKIE` for one that is gone for good. Only if they "
     "are Java bookies, which never report: run `bookkeeper metadata roll-forward --force`, save what "
     "`bookkeeper doctor` lists, then run `bookkeeper metadata resume-gc --force`, which deletes it"
+)
+
+BUCKET_REMEDY = (
+    "autorecovery imports them by itself, and `bookkeeper tier status` shows what hinders it. Only if the bucket is "
+    "gone for good: run `bookkeeper tier disable --abandon`"
 )
 
 
@@ -50,6 +56,8 @@ class HoldStatus:
     id_warning: str | None = None
     rolling: RollForwardState | None = None
     """None if this restore does not roll forward."""
+    awaits_bucket: bool = False
+    """Whether the uploads in the cluster's bucket have yet to be imported. It may hold a ledger's only copy."""
 
     @property
     def suspected(self) -> bool:
@@ -58,6 +66,8 @@ class HoldStatus:
     def risks(self) -> list[str]:
         """Describe the data that garbage collection could destroy if it were resumed now."""
         found = [f"{bookie} has not reported (it is down, or runs another version)" for bookie in self.unreported]
+        if self.awaits_bucket:
+            found.append("the uploads in the bucket have not been imported")
         for bookie, report in self.reports.items():
             for count, ids, what in (
                 (report.orphan_count, report.orphans, "without metadata"),
@@ -82,6 +92,7 @@ class RestoreRecords:
         self._path = f"{self._directory}/hold"
         self.bookies = BookieRecords(driver, self._directory)
         self.rolling = RollForwardRecords(driver.tree, self._directory)
+        self.tier = StoredTierConfig(driver.tree, self._directory)
 
     async def hold(self) -> Versioned[Hold] | None:
         """Return the garbage collection hold, or None if there is none or a restore is only suspected."""
@@ -157,7 +168,16 @@ class RestoreRecords:
                 status.reports[bookie] = witness.value
             elif bookie in members or (witness is not None and witness.value.hold_ms == SURVEYING):
                 status.unreported.append(bookie)
-        return status
+        if status.suspected:
+            return status
+        tier = await self.tier.read()  # after the reports, because a bookie restores a missing one before it reports
+        return replace(status, awaits_bucket=tier is not None and tier.awaits_import(hold.value.time_ms))
+
+    async def awaits_import(self) -> bool:
+        """Return whether a restore may have removed tier records that the bucket has yet to supply."""
+        hold = await self.hold()
+        tier = await self.tier.read()
+        return tier is not None and tier.awaits_import(hold.value.time_ms if hold else None)
 
     async def check_recoverable(self, ledger_id: int) -> None:
         """Raise `MetadataError` if a restore may have outdated the ledger's ensemble, so that recovery could close it
@@ -184,6 +204,11 @@ class RestoreRecords:
             raise MetadataError(
                 f"cannot recover ledger {ledger_id} yet: the metadata store was restored, and bookies that may hold "
                 f"newer entries have not reported ({', '.join(status.unreported)}); {UNREPORTED_REMEDY}"
+            )
+        elif status.awaits_bucket:
+            raise MetadataError(
+                f"cannot recover ledger {ledger_id} yet: the metadata store was restored, and the bucket may hold "
+                f"uploads that it lacks; {BUCKET_REMEDY}"
             )
 
     async def _will_report(self, bookie: BookieId) -> bool:

@@ -23,6 +23,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import takewhile
 
+from ...client.cluster_clock import Reading
 from ...client.writer import LedgerWriter
 from ...errors import BKError, RecordRefused, Unsupported
 from ...runtime.concurrency import gather_bounded
@@ -36,7 +37,6 @@ from ..catalog.compaction_ledgers import (
     list_tracking_records,
 )
 from ..catalog.streams import LogRecords
-from ..clock import Reading
 from ..context import NamespaceContext
 from ..dlsn import DLSN
 from ..errors import StreamEmptyError

@@ -15,12 +15,12 @@ from itertools import pairwise
 from types import TracebackType
 from typing import Self
 
+from ...client.cluster_clock import ClusterClock
 from ...client.writer import LedgerAdvWriter
 from ...errors import BKError, IncorrectParameterError, LedgerExistError
 from ...metadata.tree import RecordTree
 from ...runtime.api import Runtime
 from ..catalog.staging import add_token, beat, delete_token, open_run
-from ..clock import ClusterClock
 from ..errors import (
     CorruptEntryError,
     StagingLostError,

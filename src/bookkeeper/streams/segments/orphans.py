@@ -18,12 +18,12 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from ...client.client import BookKeeper
+from ...client.cluster_clock import ClusterClock, Reading
 from ...errors import BookKeeperError, MetadataError, NoSuchLedgerOnMetadataError, RecordRefused
 from ...metadata.cluster_state.orphan_counts import OrphanCounts, publish_counts
 from ...metadata.tree import RecordTree
 from ...metadata.update import remove_ledger
 from ..catalog.intents import StoredIntent, claim_intent, delete_intent, read_intents, update_intent
-from ..clock import ClusterClock, Reading
 from ..ledgers import MARK, marked_with
 
 log = logging.getLogger(__name__)

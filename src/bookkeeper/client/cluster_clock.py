@@ -11,8 +11,8 @@ import asyncio
 import math
 from typing import NamedTuple
 
-from ..client.client import BookKeeper
-from ..client.clocks import TOLERANCE_MS, Offset, local_offset, monotonic_ms, read_clocks
+from .client import BookKeeper
+from .clocks import TOLERANCE_MS, Offset, local_offset, monotonic_ms, read_clocks
 
 CACHE_SECONDS = 60.0
 RETRY_SECONDS = 10.0

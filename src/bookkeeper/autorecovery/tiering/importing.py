@@ -1,0 +1,214 @@
+"""Gives a restored metadata store the uploads that were made after its backup (spec tiering §7, TI-8).
+
+Bookies may have evicted those ledgers, so the bucket can hold their only copy:
+
+- A ledger that the store has gets the newest complete upload that matches it. That also closes an open one.
+- A ledger that the store lacks is created if it was uploaded after the backup began. Any other was deleted before.
+- A ledger whose upload is gone loses its tier record, because it was deleted and swept after the backup.
+
+Every step may be repeated. The uploads of a cluster that a claim has overruled are ignored.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from contextlib import aclosing, suppress
+from dataclasses import replace
+from typing import NamedTuple
+
+from ...bucket import keys
+from ...bucket.bucket import LedgerObjects
+from ...bucket.head import Head
+from ...bucket.index import Index
+from ...errors import DamagedObject, LedgerExists, NoSuchLedger
+from ...metadata.cluster_state.roll_forward import FOUND
+from ...metadata.cluster_state.tier_config import Ownership, Position, TierConfig
+from ...metadata.cluster_state.tier_record import TierRecord, tier_record, with_tier_record
+from ...metadata.ledger_metadata import LOST_ENTRIES, STREAM_MARK, LedgerMetadata
+from ...metadata.update import update_ledger
+from ...runtime.concurrency import gather_bounded
+from ..fragments import bookies_of
+from .context import TierContext
+from .pairing import Pair, pairs
+
+log = logging.getLogger(__name__)
+
+REQUESTS_AT_ONCE = 16
+
+
+class _Found(NamedTuple):
+    """A complete upload, and the tier record that names it."""
+
+    index: Index
+    record: TierRecord
+
+
+async def import_after_restore(tier: TierContext) -> None:
+    """Import the uploads, and record that. Raises `BucketError` and `MetadataError`."""
+    hold = await tier.restores.hold()
+    hold_ms = hold.value.time_ms if hold else None
+    config = await tier.config.update(lambda old: replace(old, importing=True))  # outlasts an end of the hold
+    head = (await tier.bucket.read_head()).head
+    rolling = await tier.restores.roll_forward_state()
+    importer = _Importer(tier, head, config.position, will_roll_forward=rolling is not None and not rolling.value.done)
+
+    async with aclosing(pairs(tier.driver.ledgers, tier.bucket)) as pages:
+        async for page in pages:
+            await gather_bounded(importer.update, [pair for pair in page if pair.metadata], REQUESTS_AT_ONCE)
+            await importer.create([pair.objects for pair in page if pair.metadata is None])
+
+    def as_imported(old: TierConfig) -> TierConfig:
+        new = replace(old, importing=False, imported_hold_ms=hold_ms, scans=old.scans + 1)
+        if head.is_written_by(old) or old.ownership is Ownership.TAKEN_OVER:
+            return new
+        return replace(new, ownership=Ownership.UNCLAIMED, position=head.position)
+
+    current = await tier.restores.hold()
+    was_restored_again = current is not None and current.value.time_ms != hold_ms
+    if not was_restored_again:
+        await tier.config.update(as_imported)
+        log.info("imported the uploads in %s into the restored metadata", tier.bucket.url)
+
+
+async def import_for_claim(tier: TierContext, head: Head, shared: Position) -> int:
+    """Take over the uploads of this cluster's closed ledgers that another cluster has made after the position `shared`.
+
+    Returns the number of ledgers that only the other cluster has, whose uploads a claim gives up.
+    """
+    importer = _Importer(tier, head, shared, will_roll_forward=False)
+    foreign = 0
+    async with aclosing(pairs(tier.driver.ledgers, tier.bucket)) as pages:
+        async for page in pages:
+            own = [pair for pair in page if pair.metadata is not None and pair.metadata.closed]
+            await gather_bounded(importer.adopt_newest, own, REQUESTS_AT_ONCE)
+            others = (pair.objects for pair in page if pair.metadata is None)
+            foreign += sum(bool(importer.later_uploads(objects)) for objects in others)
+    return foreign
+
+
+class _Importer:
+    """Imports into a store that knows the bucket up to the position `known`."""
+
+    def __init__(self, tier: TierContext, head: Head, known: Position, *, will_roll_forward: bool) -> None:
+        self._tier = tier
+        self._ledgers = tier.driver.ledgers
+        self._head = head
+        self._known = known
+        self._will_roll_forward = will_roll_forward
+
+    # --- ledgers that the store has ---
+
+    async def update(self, pair: Pair) -> None:
+        """Give a ledger its newest upload, or else remove the record of one that is gone."""
+        assert pair.metadata is not None
+        record = tier_record(pair.metadata)
+        if await self.adopt_newest(pair) or record is None:
+            return
+        index_key = keys.Upload(record.ledger, record.token).index_key
+        if index_key in pair.objects.sizes or index_key in (await self._tier.bucket.objects_of(record.ledger)).sizes:
+            return
+
+        log.warning("the bucket no longer has ledger %d, which was probably deleted after the backup", record.ledger)
+        with suppress(NoSuchLedger):
+            current = await self._ledgers.read(record.ledger, fresh=True)
+            await update_ledger(
+                self._ledgers,
+                record.ledger,
+                current,
+                lambda metadata: tier_record(metadata) == record,
+                lambda metadata: with_tier_record(metadata, None),
+            )
+            await self._tier.driver.underreplication.mark(record.ledger, sorted(bookies_of(current.value)))
+
+    async def adopt_newest(self, pair: Pair) -> bool:
+        """Give a ledger the newest complete upload that is newer than its own. Return whether there was one."""
+        before = pair.metadata
+        assert before is not None
+        old = tier_record(before)
+        candidates = self._usable_uploads(pair.objects)
+        if old is not None and (own := keys.Upload(old.ledger, old.token)).index_key in pair.objects.sizes:
+            candidates = [upload for upload in candidates if upload.position > own.position]
+        found = await self._newest_complete(pair.objects, candidates, before)
+        if found is None:
+            return False
+        index = found.index
+        record = replace(found.record, unclaimed=old.unclaimed if old else None)
+
+        def is_unchanged(metadata: LedgerMetadata) -> bool:
+            return tier_record(metadata) == old and index.matches(_with_losses_of(index, metadata))
+
+        def with_upload(metadata: LedgerMetadata) -> LedgerMetadata:
+            return with_tier_record(
+                _with_losses_of(index, metadata) if metadata.closed else _stored_form(index), record
+            )
+
+        with suppress(NoSuchLedger):
+            current = await self._ledgers.read(before.ledger_id, fresh=True)
+            await update_ledger(self._ledgers, before.ledger_id, current, is_unchanged, with_upload)
+        return True
+
+    # --- ledgers that the store lacks ---
+
+    def later_uploads(self, objects: LedgerObjects) -> list[keys.Upload]:
+        return [upload for upload in self._usable_uploads(objects) if upload.position > self._known]
+
+    async def create(self, page: Sequence[LedgerObjects]) -> None:
+        """Create those of these ledgers that were uploaded after the backup began."""
+
+        async def find(objects: LedgerObjects) -> _Found | None:
+            return await self._newest_complete(objects, self.later_uploads(objects), None)
+
+        ledgers = [found for found in await gather_bounded(find, page, REQUESTS_AT_ONCE) if found is not None]
+        if not ledgers:
+            return
+        ids = [found.record.ledger for found in ledgers]
+        restores = self._tier.driver.restores
+        if max(ids) >= await restores.next_id():
+            await restores.skip_ids(0, ids)
+        if self._will_roll_forward:  # first, because a repeated import no longer finds them missing
+            await self._tier.restores.rolling.add_ids(FOUND, ids)
+        await gather_bounded(self._create, ledgers, REQUESTS_AT_ONCE)
+
+    async def _create(self, found: _Found) -> None:
+        metadata = _stored_form(found.index)
+        awaits_adoption = self._will_roll_forward and STREAM_MARK in metadata.custom_metadata
+        record = replace(found.record, unclaimed=True if awaits_adoption else None)
+        with suppress(LedgerExists):
+            await self._ledgers.create(metadata.ledger_id, with_tier_record(metadata, record))
+
+    # --- the bucket ---
+
+    def _usable_uploads(self, objects: LedgerObjects) -> list[keys.Upload]:
+        """Return the uploads that have an index and were not overruled, oldest first."""
+        indexed = (upload for upload in objects.uploads() if upload.index_key in objects.sizes)
+        return [upload for upload in indexed if not self._head.has_abandoned(upload.position)]
+
+    async def _newest_complete(
+        self, objects: LedgerObjects, uploads: Sequence[keys.Upload], ledger: LedgerMetadata | None
+    ) -> _Found | None:
+        """Return the newest of these uploads that is complete, and is of this ledger if one is given."""
+        for upload in reversed(uploads):
+            try:
+                index = await self._tier.bucket.read_index(upload)
+            except DamagedObject as error:
+                log.warning("ignoring an upload: %s", error)
+                continue
+            if index.is_complete(objects.sizes) and (ledger is None or index.matches(_with_losses_of(index, ledger))):
+                size = objects.sizes[upload.index_key] + sum(index.part_sizes().values())
+                return _Found(index, TierRecord(upload.ledger_id, upload.token, size, self._tier.runtime.wall_ms()))
+        return None
+
+
+def _stored_form(index: Index) -> LedgerMetadata:
+    """Return an upload's metadata with the creation time inside it, because the store's own time would differ."""
+    return replace(index.metadata, store_ctime=index.metadata.ctime >= 0)
+
+
+def _with_losses_of(index: Index, metadata: LedgerMetadata) -> LedgerMetadata:
+    """Return a ledger's metadata with the losses that an operator had accepted by the time of an upload, if any."""
+    accepted = index.metadata.custom_metadata.get(LOST_ENTRIES)
+    if accepted is None:
+        return metadata
+    with_key = replace(metadata, custom_metadata={**metadata.custom_metadata, LOST_ENTRIES: accepted})
+    return with_key if metadata.closed else with_key.close(index.metadata.last_entry_id, index.metadata.length)

@@ -1,0 +1,137 @@
+"""Runs an autorecovery process's part in tiering, for as long as the cluster has a bucket."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine
+from contextlib import aclosing, suppress
+from typing import Any
+
+from ...client.client import BookKeeper
+from ...errors import BookKeeperError, ConfigurationError, MetadataError, text_of
+from ...metadata.api import MetadataDriver
+from ...metadata.cluster_state.bookie_records import cluster_directory
+from ...metadata.cluster_state.tier_config import StoredTierConfig, TierConfig, TierState, Tuning
+from ...metadata.cluster_state.tier_reports import WorkerReport, worker_reports
+from ...runtime.tasks import first_completed, guarded
+from .context import TierContext, open_tier
+from .leader import Leader
+from .worker import Worker
+
+log = logging.getLogger(__name__)
+
+RETRY_SECONDS = 5.0
+
+
+class Tiering:
+    """The tiering worker of one process, and its leader while that process is the auditor. `own` names the process."""
+
+    def __init__(self, driver: MetadataDriver, client: BookKeeper, own: str) -> None:
+        self._driver = driver
+        self._client = client
+        self._own = own
+        self._is_elected = False
+        self._election_changed = asyncio.Event()
+        self._leader: Leader | None = None
+        self._tuning = Tuning()
+        self._round_is_due = asyncio.Event()
+        self._report_is_due = asyncio.Event()
+
+    async def lead(self) -> None:
+        """Let `run` also do the leader's work, until this call is cancelled."""
+        self._is_elected = True
+        self._election_changed.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            self._is_elected = False
+            self._election_changed.set()
+
+    async def run(self) -> None:
+        """Work on the cluster's bucket whenever it has one, until cancelled."""
+        while True:
+            with guarded("tiering"):
+                try:
+                    stored = StoredTierConfig(self._driver.tree, await cluster_directory(self._driver))
+                    config = await self._await_bucket(stored)
+                    await first_completed([self._follow(stored, config), self._serve(config)])
+                    continue
+                except MetadataError as error:
+                    log.warning("tiering is interrupted, and will continue: %s", text_of(error))
+            await asyncio.sleep(RETRY_SECONDS)
+
+    async def _await_bucket(self, stored: StoredTierConfig) -> TierConfig:
+        async with aclosing(stored.watch()) as configs:
+            async for config in configs:
+                if config is not None:
+                    return config
+        raise MetadataError("the session with the metadata store has ended")
+
+    async def _follow(self, stored: StoredTierConfig, first: TierConfig) -> None:
+        """Start a round at each change that needs one. Returns when `_serve` must start again."""
+        previous = first
+        async with aclosing(stored.watch()) as configs:
+            async for config in configs:
+                if config is None or (config.url, config.probe) != (first.url, first.probe):
+                    return
+                self._tuning = config.tuning
+                if (config.state, config.scans) != (previous.state, previous.scans):
+                    self._round_is_due.set()
+                previous = config
+        raise MetadataError("the session with the metadata store has ended")
+
+    async def _serve(self, config: TierConfig) -> None:
+        """Run the worker and the leader, and publish the report, until cancelled."""
+        self._tuning = config.tuning
+        try:
+            async with open_tier(self._driver, self._client, config.url) as tier:
+                worker = Worker(tier, self._own)
+
+                def report() -> WorkerReport:
+                    return worker.report(self._leader.error if self._leader else "")
+
+                await first_completed([self._work(worker), self._lead_while_elected(tier), self._publish(report)])
+        except ConfigurationError as error:
+            if config.state is not TierState.DISABLED:
+                log.error("this process cannot use the bucket: %s", text_of(error))
+            failure = WorkerReport(self._own, config.roll_call, text_of(error))
+            await self._publish(lambda: failure)
+
+    async def _work(self, worker: Worker) -> None:
+        while True:
+            self._round_is_due.clear()
+            pause = self._tuning.round_seconds
+            with guarded("uploading ledgers"):
+                try:
+                    pause = await worker.run_round()
+                except BookKeeperError as error:
+                    log.warning("uploads are interrupted, and will continue: %s", text_of(error))
+            self._report_is_due.set()
+            await _wait(self._round_is_due, pause)
+
+    async def _lead_while_elected(self, tier: TierContext) -> None:
+        while True:
+            self._election_changed.clear()
+            self._leader = Leader(tier) if self._is_elected else None
+            waits: list[Coroutine[Any, Any, object]] = [self._election_changed.wait()]
+            if self._leader is not None:
+                waits.append(self._leader.run())
+            await first_completed(waits)
+
+    async def _publish(self, report: Callable[[], WorkerReport]) -> None:
+        reports = worker_reports(self._driver.tree, await cluster_directory(self._driver))
+        try:
+            while True:
+                self._report_is_due.clear()
+                with suppress(MetadataError):
+                    await reports.publish(report())
+                await _wait(self._report_is_due, self._tuning.round_seconds)
+        finally:
+            await reports.withdraw()
+
+
+async def _wait(event: asyncio.Event, seconds: float) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()

@@ -1,0 +1,217 @@
+"""Uploads one closed ledger (spec tiering §4, TI-1).
+
+Every entry's digest is verified, every object is read back, and the index is written last. Only then does the ledger
+get its tier record. An attempt never deletes anything, because a write of the record that seems to have failed may
+have succeeded. The sweep removes what is left over.
+
+The record is stored only if the ledger still has the tier record, or the lack of one, with which the attempt began. So
+once a ledger has an intact upload, no earlier attempt can succeed, and the sweep may delete their objects.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Collection
+from contextlib import aclosing
+from dataclasses import replace
+from itertools import takewhile
+from typing import NamedTuple
+
+from ...bucket.bucket import Bucket
+from ...bucket.damage import request_scan
+from ...bucket.index import INLINE, Block, Index, checksum, compress_block, encode_index
+from ...bucket.keys import Upload, new_upload
+from ...client.context import ClientContext
+from ...client.reads.replicas import Replicas
+from ...errors import BucketUnavailable, NotBucketOwner
+from ...metadata.cluster_state.tier_config import Position, TierState, Tuning
+from ...metadata.cluster_state.tier_record import (
+    LocalRetention,
+    TierRecord,
+    needs_upload,
+    tier_record,
+    with_local_retention,
+    with_tier_record,
+)
+from ...metadata.ledger_metadata import LedgerMetadata
+from ...metadata.update import update_ledger
+from ...protocol.checked_entries import join_entries
+from ...types import BookieId
+from ..checker import digest_of
+from ..copying.sources import Sources
+from ..fragments import Fragment, fragments_of
+from .context import TierContext
+
+INLINE_BYTES = 256 << 10
+"""A ledger that is one block of at most this size is stored in its index, which saves a request per access."""
+READ_BYTES = 1 << 20
+BATCH_ENTRIES = 20_000
+SINGLE_READS = 256
+"""The most entries that are requested at once where batch reads fail."""
+
+
+class Run(NamedTuple):
+    """Consecutive entries, with their digests."""
+
+    first_entry: int
+    entries: list[bytes]
+
+
+async def upload_ledger(
+    tier: TierContext, metadata: LedgerMetadata, position: Position, tuning: Tuning, avoided: Collection[BookieId]
+) -> LedgerMetadata:
+    """Upload a ledger, and return its current metadata. That lacks the record if the ledger has changed meanwhile.
+
+    `metadata` must have been read after `position` was confirmed. `avoided` are the bookies to read from last.
+    Raises `ReadError`, `BucketError`, `MetadataError`.
+    """
+    assert needs_upload(metadata)
+    upload = new_upload(metadata.ledger_id, position, tier.runtime.random("upload tokens"))
+    writer = _ObjectWriter(tier.bucket, upload, tuning.part_bytes)
+    async with aclosing(_read_runs(tier.client.context, metadata, avoided, tuning.block_bytes)) as runs:
+        async for run in _in_blocks(runs, tuning.block_bytes):
+            await writer.add(run)
+    index = await writer.finish(metadata)
+    assert index.matches(metadata)
+
+    if index.part_sizes() and not index.is_complete((await tier.bucket.objects_of(upload.ledger_id)).sizes):
+        raise BucketUnavailable(f"{tier.bucket.url} does not list the objects of {upload.index_key}")
+    record = TierRecord(upload.ledger_id, upload.token, writer.size, tier.runtime.wall_ms())
+    return await _store_record(tier, metadata, index, record)
+
+
+async def _store_record(tier: TierContext, before: LedgerMetadata, index: Index, record: TierRecord) -> LedgerMetadata:
+    config = await tier.read_config()
+    if not config.is_active or config.position.generation != index.upload.position.generation:
+        raise NotBucketOwner("the bucket's configuration has changed during an upload")
+
+    replaced = tier_record(before)
+    record = replace(record, unclaimed=replaced.unclaimed if replaced else None)
+
+    def is_unchanged(metadata: LedgerMetadata) -> bool:
+        return metadata.closed and index.matches(metadata) and tier_record(metadata) == replaced
+
+    ledgers = tier.driver.ledgers
+    current = await ledgers.read(record.ledger, fresh=True)
+    stored = await update_ledger(ledgers, record.ledger, current, is_unchanged, lambda m: with_tier_record(m, record))
+    if (await tier.read_config()).state is not TierState.ENABLED:  # the ledger's worker may have passed it already
+        await request_scan(tier.config)
+    return stored.value
+
+
+async def probe_entry(context: ClientContext, metadata: LedgerMetadata, entry_id: int) -> None:
+    """Raise `ReadError` if an entry that an upload needs has no readable copy."""
+    replicas = Replicas(context, metadata, digest_of(metadata))
+    for fragment in fragments_of(metadata, metadata.last_entry_id):
+        is_lost = fragment.lost is not None and entry_id in fragment.lost
+        if fragment.first <= entry_id <= fragment.last and not is_lost:
+            await Sources(context, replicas, fragment, ()).read([entry_id])
+
+
+async def _read_runs(
+    context: ClientContext, metadata: LedgerMetadata, avoided: Collection[BookieId], read_bytes: int
+) -> AsyncGenerator[Run, None]:
+    """Yield all entries in order, verified, except those whose loss was accepted. Raises `ReadError`."""
+    replicas = Replicas(context, metadata, digest_of(metadata))
+    read_bytes = min(read_bytes, READ_BYTES)
+    entry_size = 1 + metadata.length // max(metadata.last_entry_id + 1, 1)
+    single_reads = min(SINGLE_READS, 1 + read_bytes // entry_size)
+    for whole in fragments_of(metadata, metadata.last_entry_id):
+        fragment = whole.part(0, metadata.last_entry_id)
+        sources = Sources(context, replicas, fragment, avoided)
+        indexes = range(metadata.ensemble_size)
+        entry_id = fragment.first
+        while entry_id <= fragment.last:
+            wanted = _next_range(fragment, entry_id)
+            if not wanted:
+                entry_id += 1
+                continue
+            found = await sources.read_batch(entry_id, len(wanted), read_bytes, indexes)
+            if entry_id not in found:
+                found = await sources.read(wanted[:single_reads])
+            entries = [found[each] for each in takewhile(found.__contains__, wanted)]
+            yield Run(entry_id, entries)
+            entry_id += len(entries)
+
+
+def _next_range(fragment: Fragment, first: int) -> range:
+    """Return the ids for one batch read, up to a lost entry. It is empty if `first` itself is lost."""
+    ids = range(first, min(first + BATCH_ENTRIES, fragment.last + 1))
+    lost = fragment.lost
+    if lost is None:
+        return ids
+    return range(first, next((each for each in ids if each in lost), ids.stop))
+
+
+async def _in_blocks(runs: AsyncGenerator[Run, None], block_bytes: int) -> AsyncGenerator[Run, None]:
+    """Join adjacent runs until they have most of `block_bytes`. A full batch read has a little less than its limit."""
+    block: Run | None = None
+    size = 0
+    async for run in runs:
+        if block is not None:
+            is_adjacent = run.first_entry == block.first_entry + len(block.entries)
+            if not is_adjacent or size > block_bytes // 2:
+                yield block
+                block = None
+        if block is None:
+            block = Run(run.first_entry, [])
+            size = 0
+        block.entries.extend(run.entries)
+        size += sum(map(len, run.entries))
+    if block is not None:
+        yield block
+
+
+class _ObjectWriter:
+    """Packs the blocks of one upload into parts, and stores them and the index."""
+
+    def __init__(self, bucket: Bucket, upload: Upload, part_bytes: int) -> None:
+        self.size = 0
+        """The bytes of the stored objects."""
+        self._bucket = bucket
+        self._upload = upload
+        self._part_bytes = part_bytes
+        self._blocks: list[Block] = []
+        self._part = 0
+        self._buffered: list[bytes] = []
+        self._buffered_bytes = 0
+
+    async def add(self, run: Run) -> None:
+        if self._buffered_bytes >= self._part_bytes:
+            await self._store_part()
+        body = join_entries(run.entries)
+        stored = await self._bucket.workers.submit(compress_block, body)
+        block = Block(
+            first_entry=run.first_entry,
+            entries=len(run.entries),
+            part=self._part,
+            offset=self._buffered_bytes,
+            size=len(stored),
+            plain_size=len(body),
+            crc=checksum(stored),
+        )
+        self._blocks.append(block)
+        self._buffered.append(stored)
+        self._buffered_bytes += len(stored)
+
+    async def finish(self, metadata: LedgerMetadata) -> Index:
+        """Store the last part and the index, and return the index."""
+        plain = with_local_retention(with_tier_record(metadata, None), LocalRetention(metadata.ledger_id))
+        if len(self._blocks) <= 1 and self._buffered_bytes <= min(INLINE_BYTES, self._part_bytes):
+            blocks = [block._replace(part=INLINE) for block in self._blocks]
+            index = Index(self._upload, plain, blocks, b"".join(self._buffered))
+        else:
+            await self._store_part()
+            index = Index(self._upload, plain, self._blocks)
+        await self._store(self._upload.index_key, encode_index(index))
+        return index
+
+    async def _store_part(self) -> None:
+        data = b"".join(self._buffered)
+        self._buffered = []
+        self._buffered_bytes = 0
+        await self._store(self._upload.part_key(self._part), data)
+        self._part += 1
+
+    async def _store(self, key: str, data: bytes) -> None:
+        await self._bucket.create(key, data)
+        self.size += len(data)
