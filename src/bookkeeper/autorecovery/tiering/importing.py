@@ -14,8 +14,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 from contextlib import aclosing, suppress
-from dataclasses import replace
-from typing import NamedTuple
+from dataclasses import dataclass, replace
 
 from ...bucket import keys
 from ...bucket.bucket import LedgerObjects
@@ -37,7 +36,8 @@ log = logging.getLogger(__name__)
 REQUESTS_AT_ONCE = 16
 
 
-class _Found(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class _Found:
     """A complete upload, and the tier record that names it."""
 
     index: Index
