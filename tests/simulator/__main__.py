@@ -38,6 +38,7 @@ SWITCHES = {
     "compacting": "with --workload combined: compact keyed streams or a topic in every run",
     "transacting": "with --workload combined: run Kafka's transactions in place of the other applications",
     "restoring": "with --workload combined: destroy and restore the metadata store under streams in every run",
+    "tiering": "with --workload combined: upload to a faulty bucket and evict, also with clones, in every run",
     "production": "with --workload combined: default settings, well-filled disks and an operator; else in odd seeds",
     "stale_reads": "ledger metadata is read from lagging replicas",
 }

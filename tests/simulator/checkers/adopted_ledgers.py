@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Mapping
 
+from bookkeeper.metadata.cluster_state.tier_record import tier_record
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.quorum.distribution import Distribution
 
@@ -18,6 +19,8 @@ def check_adopted(
 
     A bookie also lists an entry whose response was lost. If the quorum depends on that, it must keep it from now on.
     """
+    if tier_record(metadata) is not None:  # it was imported, and `tiers` checks its upload
+        return
     ledger_id, write_set = metadata.ledger_id, Distribution(*metadata.quorums).write_set
     surviving = [set(each.must_have(ledger_id)) for name, each in promises.items() if name not in damaged]
     for entry_id in range(metadata.last_entry_id + 1):

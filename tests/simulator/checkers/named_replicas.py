@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 
 from bookkeeper.bookie.bookie import Bookie
 from bookkeeper.errors import BookKeeperError, NoLedgerError
+from bookkeeper.metadata.cluster_state.tier_record import tier_record
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.metadata.stores.records.ledgers import ledger_key
 from bookkeeper.metadata.stores.records.store import Table
@@ -95,6 +96,7 @@ class NamedReplicaChecker:
         return (
             self.suspended
             or bookie.ending
+            or tier_record(metadata) is not None
             or self._metadata.current(ledger_id) is not metadata
             or self._history.is_deleted(ledger_id)
             or bookie.storage.is_limbo(ledger_id)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from bookkeeper.metadata.cluster_state.tier_record import is_tiered, tier_record
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.quorum.distribution import Distribution
 from bookkeeper.types import BookieId
@@ -47,6 +48,8 @@ class QuorumChecker:
 
     def closed(self, metadata: LedgerMetadata) -> None:
         """Check that an ack quorum has acknowledged every entry of a ledger that has just been closed."""
+        if tier_record(metadata) is not None:  # it was imported, and `tiers` checks its upload
+            return
         for entry_id in range(metadata.last_entry_id + 1):
             self._on_ack_quorum(metadata, entry_id, f"is part of the ledger, closed at {metadata.last_entry_id}")
 
@@ -62,6 +65,8 @@ class QuorumChecker:
         if not metadata.closed and first == max(metadata.ensembles):
             for entry_id in range(first, ledger.safe + 1 if ledger is not None else first):
                 self._on_ack_quorum(metadata, entry_id, "was acknowledged, and its ensemble was changed")
+            return
+        if is_tiered(metadata):
             return
         fragment = metadata.ledger_id, first
         if self._moved_from.pop(fragment, None) == metadata.ensembles[first]:

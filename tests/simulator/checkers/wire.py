@@ -81,7 +81,8 @@ class BookiePromises:
     explicit_lac: dict[int, int] = field(default_factory=dict)
     """For each ledger, the highest explicit LAC that this bookie has acknowledged."""
     surplus: set[int] = field(default_factory=set)
-    """The ledgers whose entries the bookie has been free to drop, because they were closed and did not name it."""
+    """The ledgers whose entries the bookie has been free to drop, because they were closed and did not name it, or
+    were uploaded."""
 
     def must_have(self, ledger_id: int) -> list[int]:
         """Return the ids of the ledger's entries that this bookie acknowledged as durable, less any injected losses."""
@@ -181,6 +182,9 @@ class WireTap:
         """For each ledger, the highest LAC that an entry has carried."""
         self.entry_listeners: list[Callable[[int, int, bytes], None]] = []
         """Called with the ledger id, entry id and bytes of each add request."""
+        self.request_listeners: list[Callable[[str, Request], None]] = []
+        self.response_listeners: list[Callable[[str, Response], None]] = []
+        """Called with the bookie's name and each message."""
         self.on_trigger: Callable[[str, str, str], None] | None = None
         """Called with the name of each event that can trigger a planned fault, such as an acknowledged fence, and
         for a copy, the bookie and the client."""
@@ -213,6 +217,8 @@ class WireTap:
 
     def _requested(self, name: str, connection: _Connection, request: Request) -> None:
         promises = self.promises[name]
+        for on_request in self.request_listeners:
+            on_request(name, request)
         match request:
             case AddRequest():
                 key = request.ledger_id, request.entry_id
@@ -271,6 +277,8 @@ class WireTap:
             self._fail(violation)
 
     def _responded(self, name: str, connection: _Connection, response: Response) -> None:
+        for on_response in self.response_listeners:
+            on_response(name, response)
         match response:
             case AddResponse():
                 self._add_responded(name, connection, response)

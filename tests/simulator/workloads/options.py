@@ -56,6 +56,8 @@ class Options:
     transacting: bool = False
     restoring: bool = False
     """Whether every run of the combined workload has streams, and loses its metadata store."""
+    tiering: bool = False
+    """Whether every run of the combined workload has a bucket, with faults of its own."""
     production: bool | None = False
     """Whether the combined workload simulates default settings, well-filled disks and lasting faults over weeks.
     None chooses that for odd seeds."""

@@ -157,11 +157,13 @@ class SimulatedCluster:
         *,
         settings: Mapping[str, Any] | None = None,
         client_settings: Mapping[str, Any] | None = None,
+        site: str = "",
     ) -> None:
+        """`site` prefixes the names of the machines of a second cluster, whose store the caller must fill."""
         self.world = world
-        self.names = [f"b{number}" for number in range(1, bookies + 1)]
+        self.names = [f"{site}b{number}" for number in range(1, bookies + 1)]
         self.faults = SimulatedStoreFaults(world)
-        store_runtime = world.machine(STORE).start()
+        store_runtime = world.machine(f"{site}{STORE}").start()
         self.store = store_runtime.incarnation.context.run(MemoryStore, store_runtime, faults=self.faults)
         self.replicas: Replicas | None = None
         """Simulated metadata store replicas that serve stale reads; None until `use_replicas` is called."""

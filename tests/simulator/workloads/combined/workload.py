@@ -50,6 +50,7 @@ from .operator import BookieOperator
 from .restores import Restorer
 from .steady import SteadyWriters
 from .streams import StreamPrograms
+from .tiering import TieredRun
 
 VERIFIER = "verifier"
 """The machine of the client that recovers and reads every ledger at the end."""
@@ -97,6 +98,7 @@ class CombinedWorkload:
         self._verify_transactions: Callable[[BookKeeper], Awaitable[None]] | None = None
         self._drains: Drains | None = None
         self._restorer: Restorer | None = None
+        self._tiers = TieredRun(sim, configuration, self.faults) if sim.options.tiering else None
         for name, engine in zip(self.cluster.names, configuration.engines, strict=False):
             self.cluster.overrides[name] = {"ledgerStorageClass": engine}
             self.world.feature(engine)
@@ -128,6 +130,8 @@ class CombinedWorkload:
         configuration = self.configuration
         programs = Programs(self.cluster, self.history, configuration)
         clients = Clients(self.sim, programs)
+        if self._tiers is not None:
+            await self._tiers.enable()
         machines = clients.start(await self._prepare(programs))
         checking = asyncio.ensure_future(self._named.run() if self.sim.checked else asyncio.sleep(0))
         restoring = asyncio.ensure_future(self._restore(clients))
@@ -135,6 +139,9 @@ class CombinedWorkload:
             for name in (*self.cluster.names, *machines):
                 self._replicas.lag(name)
         targets = machines + await self.start_preset()
+        if self._tiers is not None:
+            targets += self._tiers.workers
+            self._tiers.disturb()
         scans = self.cluster.faults.scans
         if configuration.variant == "combined":
             scans.page_records = self.world.rng_for("scan pages").choice(SCAN_PAGES)
@@ -161,6 +168,8 @@ class CombinedWorkload:
         await self.finish_preset()
         if self._restorer is not None:
             await self._restorer.finish()
+        if self._tiers is not None:
+            await self._tiers.settle()
         checking.cancel()
         for event, feature in ((STALE_READ, "stale reads"), (PUSHED, PUSHED)):
             if event in self.world.seen:
@@ -266,6 +275,9 @@ class CombinedWorkload:
             await self._on_verifier(self._check_drain(self._drains))
         if variant == "scrubbing":
             await self._await_scrubbing()
+        if self._tiers is not None:
+            await self._tiers.maybe_disable()
+            self._tiers.stop()
         for name in self.cluster.names:
             self.cluster.machine(name).power_off()
             if variant == "losing" or self.configuration.acknowledges_early:  # only one may lose data at a time

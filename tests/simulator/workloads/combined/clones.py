@@ -1,0 +1,71 @@
+"""A copy of a cluster that shares its bucket, as a staging site made from snapshots does (spec tiering §5)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from bookkeeper.autorecovery.tiering.service import Tiering
+from bookkeeper.client.client import BookKeeper
+from bookkeeper.metadata.api import MetadataDriver
+from bookkeeper.metadata.stores.records.store import PERMANENT, Table, Transaction
+
+from ...world.cluster import SimulatedCluster
+from ..simulation import Simulation
+
+T = TypeVar("T")
+
+SITE = "clone-"
+BOOKIE, WORKER, OPERATOR = f"{SITE}b1", f"{SITE}worker", f"{SITE}operator"
+
+
+class Clone:
+    """Another store with a snapshot of the metadata, one bookie and a tiering leader. It reaches only the bucket."""
+
+    def __init__(self, sim: Simulation) -> None:
+        """Take the snapshot. As etcd's does, it contains the reports of the original's bookies."""
+        self._sim = sim
+        self.cluster = SimulatedCluster(sim.world, 1, site=SITE)
+        self.has_copied_disks = False
+        original = sim.cluster.store
+
+        def load(tx: Transaction) -> None:
+            for table in (each for each in Table if each is not Table.COOKIES):
+                for record in original.records(table).values():
+                    if record.session == PERMANENT or "/tier-bookies/" in record.key:
+                        tx.put(table, record.key, record.data)
+
+        self.cluster.store.transact(load)
+        for name in sim.cluster.names:
+            for own in (BOOKIE, WORKER, OPERATOR):
+                sim.cut(name, own)
+
+    async def start(self, *, disks_of: str | None = None) -> None:
+        """Start the clone, with new disks or with the disk id of one of the original's bookies."""
+        assert await self.cluster.start_bookie(BOOKIE)
+        if disks_of is not None:
+            self.has_copied_disks = True
+            await self.cluster.stop_bookie(BOOKIE)
+            copy_tier_marker(self._sim.cluster, disks_of, self.cluster, BOOKIE)
+            assert await self.cluster.start_bookie(BOOKIE)
+        self._sim.begin(WORKER, self._lead())
+
+    async def _lead(self) -> None:
+        async with self.cluster.client(self.cluster.client_runtime(WORKER)) as bk:
+            tiering = Tiering(self.cluster.driver(WORKER), bk, WORKER)
+            await asyncio.gather(tiering.run(), tiering.lead())
+
+    async def operate(self, work: Callable[[MetadataDriver, BookKeeper], Awaitable[T]]) -> T:
+        async def run() -> T:
+            async with self.cluster.client(self.cluster.client_runtime(OPERATOR)) as bk:
+                return await work(self.cluster.driver(OPERATOR), bk)
+
+        return await self._sim.on(OPERATOR, run())
+
+    def delete_all_ledgers(self) -> None:
+        self.cluster.store.transact(lambda tx: tx.clear(Table.LEDGERS))
+
+    def destroy(self) -> None:
+        for name in (BOOKIE, WORKER, OPERATOR):
+            self.cluster.machine(name).kill()
