@@ -21,7 +21,7 @@ BOOKIE, WORKER, OPERATOR = f"{SITE}b1", f"{SITE}worker", f"{SITE}operator"
 
 
 class Clone:
-    """Another store with a snapshot of the metadata, one bookie and a tiering leader. It reaches only the bucket."""
+    """Another store with a snapshot of the metadata, one bookie and a tiering leader."""
 
     def __init__(self, sim: Simulation) -> None:
         """Take the snapshot. As etcd's does, it contains the reports of the original's bookies."""
@@ -37,9 +37,6 @@ class Clone:
                         tx.put(table, record.key, record.data)
 
         self.cluster.store.transact(load)
-        for name in sim.cluster.names:
-            for own in (BOOKIE, WORKER, OPERATOR):
-                sim.cut(name, own)
 
     async def start(self, *, disks_of: str | None = None) -> None:
         """Start the clone, with new disks or with the disk id of one of the original's bookies."""
