@@ -82,6 +82,7 @@ from .shutdown import Shutdown, is_explained
 from .stats import BookieStats
 from .storage.engines import DB
 from .storage.storage import LedgerStorage
+from .tier.service import TierService
 
 __all__ = ["Bookie", "ExitCode"]
 
@@ -281,13 +282,15 @@ class Bookie:
             await parts.storage.open(on_loss=self._record_loss)
             self._life.enter(Phase.RECOVERING)
             await self._recover(parts, reclaimer.replay_budget())
+            await parts.bucket_link.start()  # first, because a tiered ledger is not put in limbo
             await self._protect(parts)
             await parts.generations.advance()
             await parts.store_guard.start()
             parts.scope.spawn(parts.store_guard.run(), name="store guard")
             self._returned_disks = ReturnedDisks(self._runtime, self._config, parts, self.substitutes)
             self._runtime.settle_memory()  # slow with many ledgers, so do it before clients are waiting
-            self._serve(parts, reclaimer)
+            tiering = TierService(self._runtime, parts, self._directories)
+            self._serve(parts, reclaimer, tiering)
             self._life.enter(Phase.REGISTERING)
             await self._register(parts)
             self._life.enter(Phase.SERVING)
@@ -302,7 +305,7 @@ class Bookie:
             )
             self._disk_failures.start()
             self._start_refill(parts)
-            self._start_repair(parts)
+            self._start_repair(parts, tiering)
             self._returned_disks.start(lambda: self._unrestored, self._restart_on)
             follow_settings(self._runtime, self.settings, parts)
         except BaseException as error:
@@ -346,7 +349,7 @@ class Bookie:
         self._stamp = await check_cookies(runtime.files, driver, config, directories, identity)
         self._mixed = check_mounts(runtime, config)
         self._instance_id = await driver.admin.instance_id() or ""
-        self._parts = build(runtime, config, directories, driver, identity, checked, self._fail)
+        self._parts = build(runtime, config, directories, driver, identity, self._instance_id, checked, self._fail)
         return self._parts
 
     async def _identify(self) -> Identity:
@@ -550,7 +553,7 @@ class Bookie:
             )
             parts.scope.spawn(work, name="data integrity")
 
-    def _start_repair(self, parts: Parts) -> None:
+    def _start_repair(self, parts: Parts, tiering: TierService) -> None:
         """Start repairing the damage that reads find, and start the scrubber if it is enabled."""
         context = RepairContext(
             parts.identity.bookie_id,
@@ -558,6 +561,7 @@ class Bookie:
             parts.driver.ledgers,
             lambda: not parts.state.read_only,
             parts.stats.scrubber,
+            tiering.evict_soon,
         )
         repairer = self._repairer = Repairer(self._runtime, self._config, context, self._open_peers, parts.scope)
         parts.storage.set_damage_listener(repairer.report)
@@ -568,11 +572,12 @@ class Bookie:
         else:
             log.info("the scrubber is off, so only reads find damaged entries: set localScrubInterval")
 
-    def _serve(self, parts: Parts, reclaimer: SpaceReclaimer) -> None:
+    def _serve(self, parts: Parts, reclaimer: SpaceReclaimer, tiering: TierService) -> None:
         """Start background monitoring and serve requests. First write the DIRTY marker, which a crash leaves behind."""
         parts.state.restore()
         if self._set_read_only:
             parts.state.to_read_only("set manually before the disk error", manual=True)
+        tiering.start()
         may_lose = self._may_lose() if self._config.dataIntegrityChecking else b""
         dirty.mark(self._runtime.files, self._directories.ledger, may_lose)
         parts.disks.add_listener(parts.state.on_disks)

@@ -16,6 +16,7 @@ Each configured directory keeps its data in the subdirectory `current`:
     DELETED_FENCES                        see `deleted_fences`
     CHECKED_LEDGERS                       see `checked_ledgers`
     LABEL                                 see `host.labels`
+    TIER_MARKER, KEEP-THIS-FILE--<...>.log    see `tier.marker`
     run-bookkeeper-disks-unpack-fences.txn    see `host.fence_marker`
     run-bookkeeper-config-check--java.txn     see `host.engine_marker`
     DIRTY, BOOKIE_STATUS, VERSION         see `host.dirty`, `host.status_file`, `host.cookies`
@@ -49,6 +50,8 @@ JOURNAL_SUFFIX = ".txn"
 MARKER_PREFIX = "run-bookkeeper-"
 FENCE_MARKER = f"{MARKER_PREFIX}disks-unpack-fences{JOURNAL_SUFFIX}"
 LOG_SUFFIX = ".log"
+TIER_MARKER = "TIER_MARKER"
+TIER_BAR = f"KEEP-THIS-FILE--entries-are-in-a-bucket--upgrade-again-or-run-tier-disable-first{LOG_SUFFIX}"
 INDEX_SUFFIX = ".idx"
 """The suffix of the per-ledger index files of the sorted and interleaved engines."""
 
@@ -134,8 +137,8 @@ def parse_log_name(name: str) -> int | None:
 
 
 def is_log_stray(name: str) -> bool:
-    """Whether a name has the entry log suffix but no valid id."""
-    return name.endswith(LOG_SUFFIX) and parse_log_name(name) is None
+    """Whether a name has the entry log suffix but no valid id, except the file that bars older releases."""
+    return name.endswith(LOG_SUFFIX) and name != TIER_BAR and parse_log_name(name) is None
 
 
 def log_ids(name: str) -> list[int]:

@@ -1,6 +1,6 @@
 """Per-ledger state for the request path: master key, fence and last add confirmed (LAC).
 
-The bookie never looks up a ledger in the metadata store. The first request with a master key (add, fence or WRITE_LAC)
+No write looks up its ledger in the metadata store. The first request with a master key (add, fence or WRITE_LAC)
 creates the ledger, and later keys must match (spec bookie-server §2.3). `LedgerTable.open` is the only place that
 checks keys. It falls back to the stored key, so a response never depends on whether a handle is cached.
 
@@ -258,6 +258,13 @@ class LedgerTable:
         self.unjournaled_fences.discard(ledger_id)
         if self.refuses_adds(ledger_id):
             self._remember(ledger_id, FENCED_AND_DELETED_SECONDS)
+        if handle is not None and handle.polls:
+            self.on_polls_due(handle, None)
+
+    def ledger_evicted(self, ledger_id: int) -> None:
+        """Drop the handle of a ledger that keeps only its durable fence, so that the next add creates its record."""
+        handle = self._handles.pop(ledger_id, None)
+        self.unjournaled_fences.discard(ledger_id)
         if handle is not None and handle.polls:
             self.on_polls_due(handle, None)
 

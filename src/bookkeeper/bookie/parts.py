@@ -28,12 +28,19 @@ from .ledgers import LedgerTable
 from .server.context import Context
 from .server.service import RequestService
 from .stats import BookieStats
+from .storage.db_storage import memory_budget
 from .storage.engines import create_storage
 from .storage.gc.store_guard import StoreGuard
 from .storage.storage import LedgerStorage
+from .tier.downloads import Downloads
+from .tier.link import BucketLink
+from .tier.records import TierRecords
 
 Fail = Callable[[ExitCode, BaseException], None]
 """A callback that stops the bookie because of a fatal error."""
+
+DOWNLOAD_SHARE = 8
+"""Downloads from the bucket get this part of the memory budget, which the default caches and requests leave free."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +64,9 @@ class Parts:
     stalls: StallWatch
     deleted_fences: DeletedFences
     checked_ledgers: CheckedLedgers
+    bucket_link: BucketLink
+    tier_records: TierRecords
+    downloads: Downloads
 
 
 def build(
@@ -65,6 +75,7 @@ def build(
     directories: Directories,
     driver: MetadataDriver,
     identity: Identity,
+    instance_id: str,
     checked_ledgers: CheckedLedgers,
     fail: Fail,
 ) -> Parts:
@@ -91,10 +102,15 @@ def build(
     stats = BookieStats()
     ledgers = LedgerTable(runtime, storage, config.ledgerHandleCacheSize)
     own, paths = identity.bookie_id, [current(root) for root in directories.ledger]
-    guard = StoreGuard(runtime, driver, own, paths, storage.ledger_set, ledgers.fence_orphan, storage.has_entries)
+    link = BucketLink(runtime, driver, directories, instance_id)
+    guard = StoreGuard(
+        runtime, driver, own, paths, storage.ledger_set, ledgers.fence_orphan, storage.has_entries, link.awaits_import
+    )
+    records = TierRecords(runtime, link, driver.ledgers, storage, guard)
+    downloads = Downloads(runtime, link, stats.tier, memory_budget(runtime, config) // DOWNLOAD_SHARE)
     deleted = DeletedFences(runtime, [*dict.fromkeys([*paths, *map(current, directories.journal)])], ledgers)
     storage.use_metadata(driver, identity.bookie_id, guard.allows_deletion, guard.keeps, deleted.save)
-    context = Context(runtime, config, storage, journals, ledgers, state, stats, failed)
+    context = Context(runtime, config, storage, journals, ledgers, state, stats, link, records, downloads, failed)
     service = RequestService(context, disks, checkpointer.flush)
     scope = TaskScope(runtime, "bookie", lambda _, error: failed(error))
     generations = Generations(runtime, driver, own, directories, storage.name)
@@ -102,7 +118,7 @@ def build(
     stalls = StallWatch(runtime, config, directories, pending, storage.cache_is_full, state.on_stall, failed)
     return Parts(
         driver, identity, stats, scope, disks, state, storage, journals, checkpointer, ledgers, service, guard,
-        generations, stalls, deleted, checked_ledgers,
+        generations, stalls, deleted, checked_ledgers, link, records, downloads,
     )  # fmt: skip
 
 

@@ -107,6 +107,8 @@ class Shutdown:
             await self._guard(_unregister(parts), "registration")
         await self._guard(service.close(), "connections")
         await self._guard(parts.scope.close(), "tasks")
+        await self._guard(parts.downloads.close(), "downloads")
+        await self._guard(parts.bucket_link.close(), "bucket")
         flushed = await self._guard(_last_checkpoint(parts, orderly), "checkpoint")
         for journal in parts.journals:
             await self._guard(journal.close(), f"journal {journal.index}")

@@ -63,8 +63,23 @@ class ScrubStats:
         """The number of damaged entries that reads found but could not queue for repair, because the queue was full."""
 
 
+class TierStats:
+    """The counters of a bookie's use of the bucket."""
+
+    def __init__(self) -> None:
+        self.reads = OpStats()
+        """The reads that were served from the bucket, or failed while they waited for it or for the metadata."""
+        self.downloaded_bytes = 0
+        self.evictions = 0
+        self.errors = 0
+        """The downloads and evictions that met an outage or a damaged object."""
+        self.cached_bytes = 0
+        """An estimate of the local bytes of uploaded ledgers."""
+
+
 class BookieStats:
     def __init__(self) -> None:
+        self.tier = TierStats()
         self.scrubber = ScrubStats()
         self.ADD_ENTRY = OpStats()
         self.READ_ENTRY = OpStats()

@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, takewhile
 from struct import Struct
 
 from ..errors import ProtocolError
@@ -36,8 +37,25 @@ _Group = tuple[int, int, int, int]
 
 def encode_availability(entry_ids: Iterable[int]) -> bytes:
     """Encode the entry ids that a bookie holds, in ascending order, without negative ones; repeated ids count once."""
+    return _encode(_sequences(entry_ids))
+
+
+def encode_all_except(count: int, omitted: Iterable[int]) -> bytes:
+    """Encode the ids below `count` without the ascending `omitted` ones, in a time that depends only on those."""
+
+    def sequences() -> Iterator[tuple[int, int]]:
+        start = 0
+        for end in chain(takewhile(count.__gt__, omitted), [count]):
+            for first in range(start, end, _MAX_INT32):
+                yield first, min(end - first, _MAX_INT32)
+            start = end + 1
+
+    return _encode(sequences())
+
+
+def _encode(sequences: Iterable[tuple[int, int]]) -> bytes:
     groups: list[_Group] = []
-    for start, size in _sequences(entry_ids):
+    for start, size in sequences:
         if groups:
             first, last, group_size, period = groups[-1]
             distance = start - last

@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from ...config import ServerConfiguration
 from ...errors import ConfigurationError
 from ...metadata.api import BookieServiceInfo, Endpoint
+from ...metadata.cluster_state.tier_reports import TIERING
 from ...metadata.values import FILE_SYSTEMS, MACHINE_ID, TOO_FEW_MACHINES
 from ...protocol.identity import PROPERTY
 from ...runtime import Runtime
@@ -90,7 +91,7 @@ def registration(
     config: ServerConfiguration, host: str, port: int, engine: str, file_systems: Mapping[int, int] | None = None
 ) -> BookieServiceInfo:
     """The bookie's registration: its endpoints and machine, and the version, engine and security details for tools."""
-    properties = {"version": __version__, "ledgerStorage": engine, PROPERTY: "true"}
+    properties = {"version": __version__, "ledgerStorage": engine, PROPERTY: "true", TIERING: "true"}
     if file_systems:
         properties[FILE_SYSTEMS] = ",".join(f"{device}:{size}" for device, size in file_systems.items())
     if config.machineId:

@@ -73,6 +73,8 @@ class BookieState:
         """Whether a hung disk blocks adds. If so, all are rejected, including recovery adds."""
         self._disk_hangs = False
         self._writable_after_stall = False
+        self.taken_over = False
+        """Whether another site has claimed the cluster's bucket, which keeps the bookie read-only."""
         self.failed_journals: list[str] = []
         """The journal directories that have failed. If there are any, all requests that need a journal are refused."""
         self.running = False
@@ -89,7 +91,9 @@ class BookieState:
 
     def refuses_writes(self, high_priority: bool, recovery: bool = True) -> bool:
         """Return whether an add is refused. Only recovery may use the reserved space, or override an operator."""
-        permitted = recovery or (self._exceeds_reserve and not self.manual and not self.forced_read_only)
+        permitted = recovery or (
+            self._exceeds_reserve and not (self.manual or self.forced_read_only or self.taken_over)
+        )
         working = not self.stalled and not self.failed_journals
         return self.read_only and not (high_priority and self.high_priority_available and working and permitted)
 
@@ -168,11 +172,14 @@ class BookieState:
         self.to_read_only(reason)
 
     def to_writable(self, reason: str, *, manual: bool = False) -> None:
-        """Accept writes again, unless the settings, an operator or a hung disk prevent it."""
+        """Accept writes again, unless the settings, an operator, a hung disk or a takeover prevent it."""
         if self.shutting_down or self.forced_read_only or not self.read_only or (self.manual and not manual):
             return
         if self.stalled:
             self._writable_after_stall, self.manual = True, False
+            return
+        if self.taken_over:
+            self.manual = False
             return
         log.info("writable: %s", reason)
         self.read_only = self.manual = False
@@ -229,6 +236,14 @@ class BookieState:
             self._writable_after_stall = False
             if not self._disks_full:
                 self.to_writable("all disks respond again")
+
+    def on_takeover(self, reason: str | None) -> None:
+        """Be read-only for as long as another site owns the cluster's bucket. `reason` is None while none does."""
+        was_taken_over, self.taken_over = self.taken_over, reason is not None
+        if reason is not None:
+            self.to_read_only(reason)
+        elif was_taken_over and not self._disks_full:
+            self.to_writable("no other site owns the bucket any more")
 
     # --- publishing the mode ---
 

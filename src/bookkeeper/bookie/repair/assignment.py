@@ -1,7 +1,7 @@
 """Computes from a ledger's metadata which entries a bookie must store (spec bookie-storage §11.5).
 
 An entry is assigned to its write set in its fragment's ensemble. The last fragment of an unclosed ledger is ignored,
-because its end is unknown and its entries may still be in flight.
+because its end is unknown and its entries may still be in flight. A tiered ledger assigns nothing.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 
 from ...metadata.cluster_state.lost_entries import lost_entries
+from ...metadata.cluster_state.tier_record import is_tiered
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...quorum.distribution import Distribution
 from ...types import BookieId
@@ -23,7 +24,9 @@ def has_bookie(metadata: LedgerMetadata, bookie: BookieId) -> bool:
 
 def end_id(metadata: LedgerMetadata) -> int:
     """The first entry id past the end of a closed ledger. For an unclosed ledger, the start of its last fragment, whose
-    entries may still move to other bookies."""
+    entries may still move to other bookies. For a tiered ledger, 0."""
+    if is_tiered(metadata):
+        return 0
     return metadata.last_entry_id + 1 if metadata.closed else metadata.last_ensemble[0]
 
 

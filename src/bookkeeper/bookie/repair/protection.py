@@ -10,6 +10,7 @@ Which of the two a ledger needs depends on its metadata:
     IN_RECOVERY  any or no ensemble       yes    yes    recovery writes back to bookies that it records only at close
     CLOSED       any ensemble             yes    yes
     CLOSED       no ensemble              yes    no     the old writer still sends to the ensemble that it knew
+    tiered       any or no ensemble       yes    no     the bucket has the entries, and reads go there
 
 A closed ledger's end is noted too, because a metadata restore can reopen it with an earlier ensemble. In a large
 cluster most ledgers fall under the last row, so their fences are packed (`storage.index.fences`).
@@ -28,6 +29,7 @@ from typing import NamedTuple
 
 from ...errors import CorruptMetadata
 from ...metadata.api import MetadataDriver
+from ...metadata.cluster_state.tier_record import is_tiered
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...protocol.digest import master_key
 from ...types import BookieId, LedgerState
@@ -53,7 +55,7 @@ class Protection(NamedTuple):
 
 FULL = Protection(fence=True, limbo=True)
 FENCE = Protection(fence=True, limbo=False)
-"""The protection of a closed ledger that does not name the bookie."""
+"""The protection of a closed ledger that does not name the bookie, or is tiered."""
 NONE = Protection(fence=False, limbo=False)
 
 
@@ -63,7 +65,7 @@ def required(metadata: LedgerMetadata, bookie_id: BookieId, *, fences_lost: bool
     if metadata.state is LedgerState.OPEN:
         return Protection(fence=bookie_id in metadata.last_ensemble[1], limbo=named)
     if metadata.closed:
-        return FULL if named else FENCE if fences_lost else NONE
+        return FULL if named and not is_tiered(metadata) else FENCE if fences_lost else NONE
     return FULL
 
 

@@ -22,6 +22,7 @@ from typing import NamedTuple
 from ...config import ServerConfiguration
 from ...errors import BookKeeperError, CorruptMetadata, FatalBookieError, NoSuchLedger
 from ...metadata.api import LedgerStore
+from ...metadata.cluster_state.tier_record import is_tiered
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...runtime import Runtime, TaskScope
 from ...runtime.waiting.backoff import Backoff, Pauses
@@ -54,6 +55,8 @@ class RepairContext(NamedTuple):
     may_write: Callable[[], bool]
     """Whether the bookie is writable."""
     stats: ScrubStats
+    evict_soon: Callable[[int], None] = lambda _: None
+    """Gives up the damaged copy of a tiered ledger."""
 
 
 class Repairer:
@@ -169,6 +172,11 @@ class Repairer:
         except CorruptMetadata as error:  # must not fail the other ledgers of the round
             for entry_id in entry_ids:
                 self._failed(ledger_id, entry_id, error)
+            return
+        if is_tiered(metadata):  # the bucket serves its entries, so a new copy would be a download in vain
+            self._context.evict_soon(ledger_id)
+            for entry_id in entry_ids:
+                self._queue.done(ledger_id, entry_id)
             return
         for start in range(0, len(entry_ids), FLUSH_ENTRIES):
             together = entry_ids[start : start + FLUSH_ENTRIES]

@@ -7,6 +7,7 @@ from typing import Any, Generic, TypeVar
 
 from ...protocol import messages as m
 from ...protocol import v2, v3
+from ...protocol.batches import ReadBatch
 from ...protocol.frames import version_of
 from ...protocol.messages import V2, V3, Response, Status
 from .error_status import wire_status
@@ -75,6 +76,12 @@ class Call(Generic[R]):
         response.txn_id = self.request.txn_id
         response.version = self.version
         return v3.encode_response(response) if self.protocol == V3 else v2.encode_response(response)
+
+
+def call_of(batch: ReadBatch, row: int = 0) -> Call[m.ReadRequest]:
+    """Return one of a batch's plain reads as a request of its own."""
+    request = m.ReadRequest(batch.ledger_id, batch.entry_ids[row], txn_id=batch.txn_ids[row], version=batch.version)
+    return Call(request, batch.version)
 
 
 def decode_call(frame: bytes) -> Call[Any]:

@@ -12,6 +12,9 @@ from ..journal.journals import Journals
 from ..ledgers import LedgerTable
 from ..stats import BookieStats
 from ..storage.storage import LedgerStorage
+from ..tier.downloads import Downloads
+from ..tier.link import BucketLink
+from ..tier.records import TierRecords
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,5 +28,8 @@ class Context:
     ledgers: LedgerTable
     state: BookieState
     stats: BookieStats
+    bucket_link: BucketLink
+    tier_records: TierRecords
+    downloads: Downloads
     on_error: Callable[[BaseException], None]
     """Stops the bookie after an error that may have left its state inconsistent."""

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from functools import partial
 
-from ...protocol import messages as m
 from ...protocol.batches import ReadBatch
 from ...protocol.codec import decode_reads, encode_read_responses
 from ...protocol.messages import V2
-from .call import Call
+from .call import call_of
+from .cold_reads import MISSES
 from .connection import READS_BLOCKED, UNWRITABLE, Connection, Server
 from .error_status import READ, status_of
 from .read_queue import ReadJob, ReadQueue
@@ -37,6 +37,7 @@ class PlainReads:
         self._storage = server.context.storage
         self._stats = server.context.stats
         self._permits = server.limits.read_permits
+        self._bucket_link = server.context.bucket_link
         self._reads = reads
 
     def handle(self, connection: Connection, frames: list[bytes], start: int, end: int, deadline: float) -> int:
@@ -84,6 +85,9 @@ class PlainReads:
     def _submit_ledger_job(self, connection: Connection, batch: ReadBatch) -> int:
         """Queue the first reads of `batch` as one `ReadJob`, and return how many. Returns 0 for a single read or if a
         limit is reached; the caller must then run each read separately."""
+        if self._bucket_link.serves and self._reads.cold.has_only_upload(batch.ledger_id):
+            self._reads.cold.submit(connection, batch, self._now())
+            return len(batch)
         batch = batch.part(0, LEDGER_JOB_READS)
         if len(batch) < 2 or not self._permits.free(len(batch)):
             return 0
@@ -98,15 +102,12 @@ class PlainReads:
             try:
                 results = await self._storage.read_some(batch.ledger_id, batch.entry_ids, MAX_RESPONSE_BYTES)
             except Exception as error:
-                results = [error]
+                results = [error] * (len(batch) if self._bucket_link.serves else 1)
             entries = [result for result in results if isinstance(result, bytes)]
             found = batch
             if len(entries) < len(results):
                 found = batch.select(row for row, result in enumerate(results) if isinstance(result, bytes))
-                for row, result in enumerate(results):
-                    if isinstance(result, Exception):
-                        connection.send(_call(batch, row).status_response(status_of(result, READ)))
-                        self._stats.READ_ENTRY.fail(self._now() - started)
+                self._fail_or_pass_on(connection, batch, results, started)
             if entries:
                 lac = None if batch.version == V2 else await self._reads.load_lac(batch.ledger_id)
                 self._stats.READ_BYTES += sum(map(len, entries))
@@ -116,6 +117,20 @@ class PlainReads:
             if connection.paused & UNWRITABLE and batch.entry_ids:
                 return ReadJob(partial(self._read_ledger, queue, batch, started), len(batch))
         return None
+
+    def _fail_or_pass_on(
+        self, connection: Connection, batch: ReadBatch, results: list[bytes | Exception], started: float
+    ) -> None:
+        """Respond to the reads that have failed, except those for which the bucket may have the entry."""
+        missed = []
+        for row, result in enumerate(results):
+            if self._bucket_link.serves and isinstance(result, MISSES):
+                missed.append(row)
+            elif isinstance(result, Exception):
+                connection.send(call_of(batch, row).status_response(status_of(result, READ)))
+                self._stats.READ_ENTRY.fail(self._now() - started)
+        if missed:
+            self._reads.cold.submit(connection, batch.select(missed), started)
 
     # --- random reads of different ledgers ---
 
@@ -132,7 +147,7 @@ class PlainReads:
                 ):
                     by_directory.setdefault(ledger_id % len(storage.directories), []).append(read)
                 else:
-                    self._reads.handle(connection, _call(read))
+                    self._reads.handle(connection, call_of(read))
             at += 1
             if self._now() > deadline:
                 break
@@ -145,7 +160,7 @@ class PlainReads:
         job = ReadJob(partial(self._read_random, connection, reads, self._now()), len(reads))
         if not (self._permits.free(len(reads)) and self._reads.queue_of(connection).submit(reads[0].ledger_id, job)):
             for read in reads:
-                self._reads.handle(connection, _call(read))
+                self._reads.handle(connection, call_of(read))
 
     async def _read_random(self, connection: Connection, reads: list[ReadBatch], started: float) -> None:
         """Serve random reads with one storage call. Large entries and failed reads fall back to `ReadPath`."""
@@ -160,12 +175,7 @@ class PlainReads:
                 lac = None if read.version == V2 else self._reads.known_lac(read.ledger_id)
                 responses.append(encode_read_responses(read, [entry], lac))
             elif not connection.closed:
-                self._reads.handle(connection, _call(read))
+                self._reads.handle(connection, call_of(read))
         if responses:
             self._stats.READ_ENTRY.ok(self._now() - started, len(responses))
             connection.send(b"".join(responses))
-
-
-def _call(batch: ReadBatch, row: int = 0) -> Call[m.ReadRequest]:
-    request = m.ReadRequest(batch.ledger_id, batch.entry_ids[row], txn_id=batch.txn_ids[row], version=batch.version)
-    return Call(request, batch.version)

@@ -8,6 +8,8 @@ A fencing read is queued only once its fence is durable. Its response therefore 
 "not found", and it sees every add that was accepted before the fence.
 
 The bookie returns any entry that it has, confirmed or not. Readers must stay below the LAC themselves.
+
+If the cluster has a bucket, lists of entries and reads that miss go to `cold_reads`.
 """
 
 from __future__ import annotations
@@ -26,17 +28,15 @@ from ...types import LAST_ADD_CONFIRMED
 from ..host.disks import DiskMonitor
 from ..ledgers import BookieLedger
 from ..stats import OpStats
+from .batch_reads import SIZE_BYTES, batch_limits, batch_response
 from .call import Call
+from .cold_reads import MISSES, ColdReads, may_be_cold
 from .connection import READS_BLOCKED, UNWRITABLE, Connection, Server
 from .error_status import READ, status_of
 from .fencing import Fences
 from .long_poll import LongPoll, LongPolls
 from .read_queue import ReadJob, ReadQueue
 
-_BATCH_HEADER_BYTES = 36
-"""The size of a batch read response without entries."""
-_SIZE_BYTES = 4
-_UNLIMITED = 2**31 - 1
 _LARGEST_ID = 2**63 - 1
 _DO_FENCING = int(Flags.DO_FENCING)
 _PIGGYBACK = int(Flags.ENTRY_PIGGYBACK)
@@ -68,6 +68,8 @@ class ReadPath:
         self._disks = disks
         self._encoder = context.runtime.workers("list-entries")
         self._connections: dict[Connection, _ConnectionReads] = {}  # open connections that have queued a read
+        self._bucket_link = context.bucket_link
+        self.cold = ColdReads(server, self._encoder, self._read_locally)
         self.polls = LongPolls(context.runtime, context.config)
         context.ledgers.on_polls_due = self.polls.wake
 
@@ -104,6 +106,9 @@ class ReadPath:
         bookie is at its limit of reads in progress."""
         request, stats = call.request, self._stats
         read: Read
+        if self._bucket_link.serves and self._begins_cold(request):
+            self.cold.submit(connection, call, self._runtime.now())
+            return True
         match request:
             case m.ReadRequest() if request.flags & _DO_FENCING:
                 self._fence(connection, call, self._fencing_read)
@@ -136,6 +141,26 @@ class ReadPath:
         self._submit(connection, call, read, op)
         return True
 
+    def _begins_cold(self, request: Any) -> bool:
+        if isinstance(request, m.GetListOfEntriesRequest):
+            return True
+        is_malformed = isinstance(request, m.BatchReadRequest) and request.entry_id < 0
+        return may_be_cold(request) and not is_malformed and self.cold.has_only_upload(request.ledger_id)
+
+    def _read_locally(self, connection: Connection, call: Call[Any]) -> None:
+        """Execute a request for which the bucket has nothing."""
+        read: Read
+        match call.request:
+            case m.ReadRequest():
+                read, op = self._read, self._stats.READ_ENTRY
+            case m.BatchReadRequest():
+                read, op = self._batch_read, self._stats.READ_ENTRY
+            case m.ReadLacRequest():
+                read, op = self._read_lac, self._stats.READ_LAC
+            case _:
+                read, op = self._list_entries, self._stats.GET_LIST_OF_ENTRIES_OF_LEDGER
+        self._submit(connection, call, read, op, is_final=True)
+
     def _reads_of(self, connection: Connection) -> _ConnectionReads:
         reads = self._connections.get(connection)
         if reads is None:
@@ -148,20 +173,27 @@ class ReadPath:
             )
         return reads
 
-    def _submit(self, connection: Connection, call: Call[Any], read: Read, op: OpStats) -> None:
+    def _submit(
+        self, connection: Connection, call: Call[Any], read: Read, op: OpStats, *, is_final: bool = False
+    ) -> None:
         if connection.closed:
             return
         reads = self._reads_of(connection)
         queue = reads.priority_queue if call.high_priority else reads.queue
-        job = ReadJob(partial(self._respond, queue, call, read, op, self._runtime.now()))
+        job = ReadJob(partial(self._respond, queue, call, read, op, self._runtime.now(), is_final))
         if self._runtime.buggify("read refused", 0.01) or not queue.submit(getattr(call.request, "ledger_id", -1), job):
             self._stats.READ_ENTRY_REJECTED += 1
             connection.send(call.status_response(Status.ETOOMANYREQUESTS))
 
-    async def _respond(self, queue: ReadQueue, call: Call[Any], read: Read, op: OpStats, started: float) -> None:
+    async def _respond(
+        self, queue: ReadQueue, call: Call[Any], read: Read, op: OpStats, started: float, is_final: bool
+    ) -> None:
         try:
             response = await read(call)
         except Exception as error:
+            if self._bucket_link.serves and not is_final and isinstance(error, MISSES) and may_be_cold(call.request):
+                self.cold.submit(queue.connection, call, started)
+                return
             response = call.status_response(status_of(error, READ))
             op.fail(self._runtime.now() - started)
         else:
@@ -250,25 +282,21 @@ class ReadPath:
 
     async def _batch_read(self, call: Call[m.BatchReadRequest]) -> list[Piece]:
         request = call.request
-        max_bytes = max(0, min(request.max_size, self._config.maxBatchReadSize) - _BATCH_HEADER_BYTES)
-        max_count = request.max_count if request.max_count > 0 else _UNLIMITED
+        max_count, max_bytes = batch_limits(request, self._config)
         max_count = 1 if self._runtime.buggify("batch read of one") else max_count
         stripe = request.stripe
         if stripe is not None and self._runtime.buggify("bookie without striped reads", 0.02):
             stripe, max_count = None, 1
         if request.entry_id == _LARGEST_ID:  # the end of the range would overflow
             entry = await self._load(request.ledger_id, request.entry_id)
-            body: list[Piece] = [len(entry).to_bytes(_SIZE_BYTES, "big"), entry]
+            body: list[Piece] = [len(entry).to_bytes(SIZE_BYTES, "big"), entry]
         else:
             wanted = EVERY_ENTRY if stripe is None else stripe
             body = await self._storage.read_run_pieces(
                 request.ledger_id, request.entry_id, max_count, max_bytes, wanted
             )
         self._stats.READ_BYTES += (size := sum(map(len, body)))
-        response = m.BatchReadResponse(Status.EOK, request.ledger_id, request.entry_id, request.request_id)
-        response.striped = stripe is not None
-        head = call.response(response)[_SIZE_BYTES:]
-        return [(len(head) + size).to_bytes(_SIZE_BYTES, "big") + head, *body]
+        return [batch_response(call, size, striped=stripe is not None), *body]
 
     # --- long polls ---
 
@@ -367,17 +395,23 @@ class ReadPath:
     async def _read_lac(self, call: Call[m.ReadLacRequest]) -> bytes:
         ledger_id = call.request.ledger_id
         if not self._storage.ledger_exists(ledger_id):
-            return call.status_response(Status.ENOENTRY)
+            return self._without_lac(call, NoEntryError(f"ledger {ledger_id} not found on this bookie"))
         if self._storage.is_limbo(ledger_id):
-            return call.status_response(Status.EUNKNOWNLEDGERSTATE)
+            return self._without_lac(call, LimboError(f"ledger {ledger_id} is in limbo"))
         explicit = self._storage.explicit_lac(ledger_id)
         try:
             last: bytes | None = await self._storage.last_entry(ledger_id)
         except (NoEntryError, NoLedgerError):
             last = None
         if explicit is None and last is None:
-            return call.status_response(Status.ENOENTRY)
+            return self._without_lac(call, NoEntryError(f"ledger {ledger_id} has no entries on this bookie"))
         return call.response(m.ReadLacResponse(Status.EOK, ledger_id, explicit, last))
+
+    def _without_lac(self, call: Call[m.ReadLacRequest], reason: BookieError) -> bytes:
+        """Respond that no LAC is stored here, or raise the reason if the bucket may have one."""
+        if self._bucket_link.serves:
+            raise reason
+        return call.status_response(status_of(reason, READ))
 
     async def _list_entries(self, call: Call[m.GetListOfEntriesRequest]) -> bytes:
         ledger_id = call.request.ledger_id

@@ -10,7 +10,7 @@ from .index.ledgers import LedgerIndex
 
 
 class LedgerSet:
-    """The ledger ids at one moment, including those of packed fences, which are added only during startup. Ledgers
+    """The ledger ids at one moment, including those of packed fences, which no new ledger gets after startup. Ledgers
     created later are excluded, and ledgers deleted later may be missing."""
 
     def __init__(self, indexes: Sequence[LedgerIndex]) -> None:

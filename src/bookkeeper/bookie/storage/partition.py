@@ -192,6 +192,11 @@ class Partition:
         self._index.restore(ledger_id, replace(data, explicit_lac=None, rewritten=ALL_ENTRIES))
         self._index.get(ledger_id).rewritten_in = self.completed_flushes + 1
 
+    def evict(self, ledger_id: int) -> None:
+        """Delete a ledger's entries and record. Its packed fence stands for it from now on."""
+        assert ledger_id in self._index.packed
+        self._delete_record(ledger_id)
+
     async def state_flags(self) -> int:
         return await self._thread.submit(self._locations.read_flags)
 
@@ -303,6 +308,12 @@ class Partition:
                 self._index.put_back(written)
                 raise
             self._forget_deletions(deleted)
+
+    async def flush_fences(self) -> None:
+        """Make the packed fences durable, which needs far less space than a whole flush. Raises like `flush`."""
+        async with self._flush_lock:
+            self._check_failure()
+            await self._write_fences({})
 
     async def _write_fences(self, changes: Changes) -> None:
         """Store the changes to packed fences, ahead of the flush that stores `changes`.

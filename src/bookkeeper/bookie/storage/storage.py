@@ -219,8 +219,20 @@ class LedgerStorage:
         return [directory.index.packed.snapshot() for directory in self._directories]
 
     def pack_fences(self, fences: Sequence[Fence]) -> None:
-        """Fence closed ledgers that are unknown here, without a record for each. Their ids must be ascending."""
+        """Fence closed ledgers without a record for each. Their ids must be ascending.
+
+        A ledger that has a record gets the fence when it is evicted, or at the next start.
+        """
         distribute(fences, [directory.index.packed for directory in self._directories])
+
+    async def flush_fences(self) -> None:
+        """Make the packed fences durable. Raises like `flush`."""
+        for directory in self._directories:
+            await directory.flush_fences()
+
+    def has_record(self, ledger_id: int) -> bool:
+        """Whether a ledger has more than a packed fence. Only then can it have entries."""
+        return ledger_id in self._of(ledger_id).index.ledgers
 
     def ledger_set(self) -> LedgerSet:
         """A snapshot of the stored ledger ids, taken in constant time."""
@@ -274,6 +286,11 @@ class LedgerStorage:
         """Delete this bookie's surplus copy of a ledger. The fence stays, as its writer may be alive, and so does
         `closed_at`."""
         self._of(ledger_id).drop_entries(ledger_id)
+
+    def evict(self, ledger_id: int) -> None:
+        """Delete all of a ledger but its packed fence, which must be durable. Its space is then freed as a deleted
+        ledger's is, without copying."""
+        self._of(ledger_id).evict(ledger_id)
 
     def closed_at(self, ledger_id: int) -> int:
         """The id up to which entries exist that this bookie may have acknowledged and no longer holds, or -1."""

@@ -71,6 +71,11 @@ def _requests(bookie: Bookie, out: Exposition) -> None:
     out.counter(f"{SERVER}_CONNECTIONS_BROKEN", stats.connections_broken)
     out.counter(f"{SERVER}_SOCKET_READS", stats.socket_reads)
     out.counter(f"{SERVER}_RESPONSES_DROPPED", stats.responses_dropped)
+    out.latency("bookie_tier_reads", stats.tier.reads)
+    out.counter("bookie_tier_downloaded_bytes", stats.tier.downloaded_bytes)
+    out.counter("bookie_tier_evictions", stats.tier.evictions)
+    out.counter("bookie_tier_errors", stats.tier.errors)
+    out.gauge("bookie_tier_cached_bytes", stats.tier.cached_bytes)
 
 
 def _journals(bookie: Bookie, out: Exposition) -> None:

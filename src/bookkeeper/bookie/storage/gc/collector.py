@@ -26,6 +26,8 @@ As disks fill up (`Pressure`), first every pass punches holes. Then passes run e
 immediately, if necessary in steps that need almost no free space (`stepwise`). The current log is closed when it has
 enough garbage, since no write may come to fill it.
 
+Eviction frees its space at once, with step 2 and holes (`free_evicted`). It takes turns with a pass, log by log.
+
 A failure ends the pass or skips one log, and the next pass retries. A log that cannot be read is reported for repair.
 """
 
@@ -82,6 +84,9 @@ ratio to decide whether to scan the index or the logs when it checks that logs a
 READ_ONLY_THRESHOLD = 0.98
 """While the bookie is read-only for lack of space, it compacts logs whose fraction of live bytes is below this. Holes
 are punched in those as soon as collection is urgent."""
+
+EVICTED_THRESHOLD = 0.9
+"""After an eviction for lack of space, logs below this live share are punched. A higher one would rescan them often."""
 
 EARLY_PASS_SHARE = 0.8
 """A bookie that punches holes starts a pass when only this share of its free space is left since the last one. A small
@@ -141,6 +146,8 @@ class GarbageCollector:
         self._worker = runtime.workers("garbage-collector")
         self._scope = TaskScope(runtime, "garbage-collector")
         self._wanted = asyncio.Event()
+        self._turn = asyncio.Lock()  # for work on the entry logs
+        self._is_compaction_wanted = False
         self._forced: tuple[bool, bool] | None = None  # minor, major
         self._reclaimed, self._reclaim_seconds = runtime.now(), 0.0
         self._uses: list[dict[int, LogUsage]] = [{} for _ in directories]
@@ -229,6 +236,21 @@ class GarbageCollector:
         self.indexes.want(paths)
         self._wanted.set()
 
+    async def free_evicted(self, *, is_short: bool) -> None:
+        """Free the space of evicted ledgers without a search of the metadata store. Raises like `collect`.
+
+        If a disk `is_short` of space, also punch holes, and have the next pass copy what those cannot free.
+        """
+        may_punch = self._allowed_kind is not None and self._configuration.compactionPunchHoles
+        await self._free_logs(close_below=EVICTED_THRESHOLD if is_short and may_punch else CLOSE_THRESHOLD)
+        if is_short and may_punch:
+            for _, number, log_id in self._logs_by_garbage():
+                async with self._turn:
+                    await self._punch(number, log_id, EVICTED_THRESHOLD)
+        if is_short and self._pressure >= Pressure.TIGHT:
+            self._is_compaction_wanted = True
+            self._wanted.set()
+
     async def _run(self) -> None:
         urgent_pause = URGENT_SECONDS
         await self._schedule.load(self._worker)
@@ -273,7 +295,8 @@ class GarbageCollector:
 
     async def collect(self) -> None:
         """Run one garbage collection pass, with any compaction that is due. Raises `BookKeeperError`, `OSError`."""
-        forced, urgent = self._forced, self._pressure >= Pressure.URGENT
+        forced, urgent = self._forced, self._pressure >= Pressure.URGENT or self._is_compaction_wanted
+        self._is_compaction_wanted = False
         if self.ledgers is not None and forced:
             self.ledgers.hurry(now=True)
         try:
@@ -324,10 +347,15 @@ class GarbageCollector:
 
     async def _punch_logs(self) -> None:
         """Punch the logs with the most garbage first, until it is time to search for deleted ledgers again."""
+        for _, number, log_id in self._logs_by_garbage():
+            async with self._turn:
+                if await self._punch(number, log_id, self._hole_threshold) and self._reclaim_is_due:
+                    return
+
+    def _logs_by_garbage(self) -> list[tuple[int, int, int]]:
+        """Return the negated garbage bytes, the partition and the id of each log that has garbage, the most first."""
         logs = [(use.live - use.total, n, log_id) for n, uses in enumerate(self._uses) for log_id, use in uses.items()]
-        for _, number, log_id in sorted(each for each in logs if each[0]):
-            if await self._punch(number, log_id, self._hole_threshold) and self._reclaim_is_due:
-                return
+        return sorted(each for each in logs if each[0])
 
     async def _punch(self, number: int, log_id: int, threshold: float) -> bool:
         """Punch holes in a log whose live share has fallen below `threshold`. Returns whether it tried."""
@@ -338,15 +366,16 @@ class GarbageCollector:
         self.compacted_bytes += freed
         return True
 
-    async def _free_logs(self) -> None:
-        for number, directory in enumerate(self._directories):
-            await self._close_wasteful_log(directory)
-            if directory.has_deleted:
-                self._index_garbage[directory.path] = None
-                await self._drop_locations(number, directory)
-            await self._clean_logs(number, directory)
+    async def _free_logs(self, close_below: float = CLOSE_THRESHOLD) -> None:
+        async with self._turn:
+            for number, directory in enumerate(self._directories):
+                await self._close_wasteful_log(directory, close_below)
+                if directory.has_deleted:
+                    self._index_garbage[directory.path] = None
+                    await self._drop_locations(number, directory)
+                await self._clean_logs(number, directory)
 
-    async def _close_wasteful_log(self, directory: Partition) -> None:
+    async def _close_wasteful_log(self, directory: Partition, threshold: float) -> None:
         sizes, ledgers = await directory.active_sizes(), directory.index.ledgers
         total, live, certainly_live = sum(sizes.values()), 0, 0
         async for part in in_steps(sizes.items()):
@@ -357,7 +386,6 @@ class GarbageCollector:
         if self._pressure is Pressure.READ_ONLY:
             wasteful = certainly_live < READ_ONLY_THRESHOLD * total
         else:
-            threshold = CLOSE_THRESHOLD
             if self._pressure is Pressure.URGENT and (kind := self._allowed_kind) is not None:
                 threshold = max(threshold, kind.threshold, self._hole_threshold)
             wasteful = live < threshold * total and total - live >= CLOSE_BYTES
@@ -565,17 +593,18 @@ class GarbageCollector:
                     break
                 if last_resort and self._pressure is not Pressure.READ_ONLY:
                     break
-                if (use := uses.get(log_id)) is not None and use.live_share(None) < threshold:
-                    worked = await self._punch(number, log_id, 1.0)
-                    survivors -= use.live if use.live_share(limit) >= threshold else 0
-                if use is not None and use.live_share(limit) >= threshold:
-                    worked |= await self._find_superseded(directory, log_id, use, threshold)
-                    if last_resort and not use.orphans_counted:
-                        await self._find_orphans(directory, log_id, use)
-                if use is not None and use.live_share(limit) < threshold:
-                    apart = survivors >= APART_SHARE * self._configuration.logSizeLimit
-                    await self._compact(number, directory, log_id, apart)
-                    worked = True
+                async with self._turn:
+                    if (use := uses.get(log_id)) is not None and use.live_share(None) < threshold:
+                        worked = await self._punch(number, log_id, 1.0)
+                        survivors -= use.live if use.live_share(limit) >= threshold else 0
+                    if use is not None and use.live_share(limit) >= threshold:
+                        worked |= await self._find_superseded(directory, log_id, use, threshold)
+                        if last_resort and not use.orphans_counted:
+                            await self._find_orphans(directory, log_id, use)
+                    if use is not None and use.live_share(limit) < threshold:
+                        apart = survivors >= APART_SHARE * self._configuration.logSizeLimit
+                        await self._compact(number, directory, log_id, apart)
+                        worked = True
             await directory.close_survivors_log()
 
     def _must_stop(self, kind: LogCompaction, began: float) -> bool:
@@ -596,8 +625,9 @@ class GarbageCollector:
                     await self._reclaim()
                 if self._must_stop(self.major, began) or self._pressure is Pressure.READ_ONLY:
                     break
-                if log_id in uses and await self._has_room(directory, uses[log_id]):
-                    await self._compact(number, directory, log_id, apart)
+                async with self._turn:
+                    if log_id in uses and await self._has_room(directory, uses[log_id]):
+                        await self._compact(number, directory, log_id, apart)
             if sparse:
                 await directory.close_survivors_log()
 

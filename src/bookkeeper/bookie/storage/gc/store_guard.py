@@ -17,6 +17,8 @@ that have no metadata, so that neither their old writer nor a new ledger with th
 If the restore rolls forward, the bookie lists all those ledgers before it reports, and afterwards drops the ones that
 were settled (`metadata.roll_forward`).
 
+A tiered ledger needs no repair. One that this bookie has evicted may only seem to, so its mark waits for the import.
+
 The bookie keeps checking the ledgers that it has reported, and ends the hold once no bookie has any at risk. A bookie
 that joined after the backup may have newer entries of any open ledger, so those must have been closed too.
 """
@@ -38,6 +40,7 @@ from ....metadata.api import MetadataDriver, SessionEvent
 from ....metadata.cluster_state.bookie_records import UNKNOWN, Witness
 from ....metadata.cluster_state.restores import Hold, RestoreRecords
 from ....metadata.cluster_state.roll_forward import FOUND, MOVED, SETTLED
+from ....metadata.cluster_state.tier_record import is_tiered
 from ....runtime import Runtime
 from ....runtime.concurrency import AT_ONCE, concurrently, gather_bounded
 from ....runtime.steps import in_steps
@@ -98,10 +101,12 @@ class StoreGuard:
         local: Callable[[], LedgerSet],
         fence: Callable[[int], None],
         has_entries: Callable[[int, int], Awaitable[bool]] | None = None,
+        awaits_import: Callable[[], Awaitable[bool]] | None = None,
     ) -> None:
         """Create the guard. It saves the sequence number and ledger id counter that it last saw in `directories`.
 
         `local` returns the ids of this bookie's ledgers, and `fence` fences the ledger with a given id.
+        `awaits_import` restores a lost configuration of the bucket, and says whether uploads have yet to be imported.
         """
         self._runtime = runtime
         self._driver = driver
@@ -110,6 +115,8 @@ class StoreGuard:
         self._local = local
         self._fence = fence
         self._has_entries = has_entries
+        self._awaits_import = awaits_import
+        self._unmarked: list[int] | None = None  # while an import is pending: ledgers whose copy was given up
         self._lock = asyncio.Lock()
         self._wake = asyncio.Event()
         self._records: RestoreRecords | None = None
@@ -181,6 +188,10 @@ class StoreGuard:
         self._wake.set()  # to save the sequence number
         return True
 
+    async def check(self) -> None:
+        """Check now whether the store was restored, and if so suspend garbage collection. Raises `MetadataError`."""
+        await self._check()
+
     def keeps(self, ledger_id: int) -> bool:
         """Whether this ledger must be kept, although `allows_deletion` has just returned True."""
         return ledger_id in self._at_risk
@@ -213,6 +224,8 @@ class StoreGuard:
             elif hold.time_ms != self._report.hold_ms:
                 self._first_new_id, self._left_open = next_id, None
                 await self._survey(hold, local, stored.value if stored else Witness())
+            if self._unmarked is not None:
+                await self._mark_after_import()
             if self._report.awaits_roll_forward:
                 await self._drop_settled(records)
             state = (local.version, next_id, self._report)
@@ -256,6 +269,8 @@ class StoreGuard:
             )
         if self._driver.restores.id_warning:
             log.warning("%s", self._driver.restores.id_warning)
+        is_importing = self._awaits_import is not None and await self._awaits_import()  # before any report
+        self._unmarked = [] if is_importing else None
         at_risk: dict[int, _Status] = {}
         local = await _ids_of(ledgers, only)
         for start in range(0, len(local), AT_ONCE):
@@ -297,9 +312,17 @@ class StoreGuard:
                 at_risk[ledger_id] = status
                 moved.append(ledger_id)
             elif status is _Status.LISTED and ledgers.closed_at(ledger_id) >= 0:
-                moved.append(ledger_id)
+                (moved if self._unmarked is None else self._unmarked).append(ledger_id)
         await concurrently(map(self._mark_underreplicated, moved))
         return at_risk
+
+    async def _mark_after_import(self) -> None:
+        """Once the uploads are imported, mark the ledgers whose copy was dropped although the bucket lacks them."""
+        assert self._awaits_import is not None
+        assert self._unmarked is not None
+        if not await self._awaits_import():
+            await gather_bounded(self._mark_underreplicated, self._unmarked, AT_ONCE)
+            self._unmarked = None
 
     async def _review(self) -> None:
         """Drop the ledgers that are no longer at risk from the report, and end the hold if no bookie has any left."""
@@ -348,7 +371,7 @@ class StoreGuard:
             return True
         if metadata.closed and await self._holds_entries(ledger_id, metadata.last_entry_id + 1):
             return True
-        if await self._status(ledger_id) is _Status.LISTED:
+        if is_tiered(metadata) or await self._status(ledger_id) is _Status.LISTED:
             return False
         if not metadata.closed or before is _Status.ORPHAN:
             return True
@@ -357,8 +380,10 @@ class StoreGuard:
     async def _mark_underreplicated(self, ledger_id: int) -> None:
         """The listed bookies may have dropped their copies. The mark keeps this one, and names it as a source."""
         with suppress(NoSuchLedger, CorruptMetadata):
-            ensembles = (await self._driver.ledgers.read(ledger_id)).value.ensembles.values()
-            await self._driver.underreplication.mark(ledger_id, sorted({self._bookie_id}.union(*ensembles)))
+            metadata = (await self._driver.ledgers.read(ledger_id)).value
+            if not is_tiered(metadata):
+                named = {self._bookie_id}.union(*metadata.ensembles.values())
+                await self._driver.underreplication.mark(ledger_id, sorted(named))
 
     async def _holds_entries(self, ledger_id: int, first: int = 0) -> bool:
         """Whether this bookie has entries of the ledger from id `first` on, and not just a fence."""
