@@ -45,6 +45,12 @@ class OffloadOptions:
     ] = False
 
 
+PREFER_TIERING = (
+    "to save space, prefer `bookkeeper tier enable URL`: it needs no job, and serves every client. "
+    "A cluster's bucket does not hold offloaded files, so a recovery from it restores only their index"
+)
+
+
 def offload(
     archive: Annotated[str, typer.Argument(help="A directory, or a URI such as s3://bucket/path.")],
     spark_options: SparkOptions,
@@ -63,6 +69,7 @@ def offload(
 
     After --delete, Spark and Python readers use the files; Java's readers no longer see these segments.
     Ledgers that a subscriber has not read are kept. Safe to rerun.
+    To save space, prefer `bookkeeper tier enable URL`, which needs no job and serves every client.
     """
     if (stream is None) == (pattern is None):
         fail("name a stream, or give --pattern", EXIT_USAGE)
@@ -71,6 +78,8 @@ def offload(
 
         reading: dict[str, Any] = with_settings(store, "--option", option)
         namespace = namespace_uri(store, namespace, reading)
+        if segments.delete:
+            print_notice(PREFER_TIERING)
         if apply and segments.delete:
             print_notice(f"offloading {stream or pattern} in {namespace} and deleting the offloaded ledgers")
         on_spark = spark_options.on_spark("offload", "offloading") if apply else nullcontext((None, None))
