@@ -15,6 +15,7 @@ from ...client.reads.replicas import Copy, Replicas
 from ...client.wire.results import EXPLICIT_NEGATIVES
 from ...errors import BKError, DataUnknownError
 from ...metadata.api import Mode
+from ...metadata.cluster_state.tier_record import is_tiered
 from ...types import BookieId
 from ..dlsn import DLSN, position_text
 from ..errors import CorruptEntryError
@@ -132,9 +133,13 @@ def _lost(
 
 
 async def _members(ledger: LedgerReader) -> set[BookieId]:
+    """Return the bookies whose silence proves nothing. With an upload, those are all, as their successors serve it."""
     discovery = ledger._context.driver.discovery
     listings = [await discovery.list_all(), *[await discovery.list(mode) for mode in Mode]]
-    return {bookie for listing in listings for bookie in listing.value}
+    members = {bookie for listing in listings for bookie in listing.value}
+    if is_tiered(ledger.metadata):
+        members.update(*ledger.metadata.ensembles.values())
+    return members
 
 
 async def _is_lost(replicas: Replicas, members: set[BookieId], segment: SegmentMetadata, entry: int) -> bool:
