@@ -3,17 +3,28 @@
 The state is in the newest segment that a broker wrote. Before that ledger is deleted, a bounded copy goes into the
 stream's metadata. The copy names the last segment that it covers, and counts only if no later state can have existed:
 earlier releases delete segments without updating it, and an outdated state would make producers fail.
+
+A bucket can be down while it has the only copy of that segment. So a cluster with a bucket also makes an *early* copy.
+Its segment still exists, and could yet be dropped, so it names that segment's ledger, and stands in for nothing else.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from base64 import b64decode, b64encode
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 
 from ..client.cluster_clock import UNKNOWN
-from ..errors import BKError, NoSuchEntryError, NoSuchLedgerError, StreamMetadataError, StreamStateError
+from ..errors import (
+    BKError,
+    BookKeeperError,
+    NoSuchEntryError,
+    NoSuchLedgerError,
+    StreamMetadataError,
+    StreamStateError,
+)
 from ..metadata.transactions import TreeTransaction
 from ..metadata.tree import Node
 from ..record_format import RecordFormat, Style
@@ -25,7 +36,7 @@ from .formats.entry import open_unconverted
 from .formats.kinds import CONTROL
 from .formats.producers import MARKER, SNAPSHOT, BatchMarker, ProducerState
 from .formats.records import HEADER, HEADER_SIZE, leading_control_size
-from .formats.segment import PRODUCER_STATE, SegmentMetadata
+from .formats.segment import PRODUCER_STATE, SegmentMetadata, Truncation
 from .formats.stored import StoredRecord
 from .reading.cursor import SegmentCursor
 from .reading.history import History
@@ -39,6 +50,9 @@ DETAILED_PRODUCERS = 100
 RETRY_MS = 900_000
 """How long an unreadable state delays its segment's deletion. Clients retry for up to five minutes by default."""
 
+REPLAY_SECONDS = 2.0
+"""After this time, an early copy replaces a replay. The replay comes first, because a copy omits some producers."""
+
 FIRST_READ_ENTRIES = 16
 MAX_READ_ENTRIES = 256
 
@@ -47,9 +61,16 @@ class _Copy(NamedTuple):
     segment: int
     snapshot: str
     """The state at the end of that segment, in Base64."""
+    ledger: int | None = None
+    """In an early copy, the id of the segment's original ledger."""
+
+    def is_early_copy_of(self, segment: SegmentMetadata) -> bool:
+        return (self.segment, self.ledger) == (segment.last_number, segment.ledger_id)
 
 
-_FORMAT = RecordFormat(_Copy, "producer state", Style.CHECKSUMMED, StreamMetadataError, remedy="ignoring it")
+_FORMAT = RecordFormat(
+    _Copy, "producer state", Style.CHECKSUMMED, StreamMetadataError, remedy="ignoring it", optional=["ledger"]
+)
 
 
 class StoredProducers:
@@ -67,11 +88,11 @@ class StoredProducers:
         """
         if (segment := _newest_with_state(segments)) is None:
             needed = segments[0].number - 1 if segments else 0
-        elif (state := await self._replay(segment, now_ms)) is None:
+        elif (state := await self._state_after(segment, now_ms)) is None:
             needed = segment.last_number
         else:
             return state.encode()
-        copy = await self._read_copy() if needed else None
+        copy = _unless_early(await self._read_copy()) if needed else None
         return b64decode(copy.snapshot) if copy is not None and copy.segment >= needed else None
 
     async def preserve(
@@ -84,19 +105,60 @@ class StoredProducers:
         """
         if _newest_with_state([each for each in later if each.completed]):  # recovery drops an open one that is empty
             return False
-        copy = self._decode_copy(await tx.get(self._paths.producers))
+        copy = _unless_early(self._decode_copy(await tx.get(self._paths.producers)))
         covered, last = 0 if copy is None else copy.segment, doomed[-1].last_number
         if (segment := _newest_with_state(doomed)) is not None and segment.last_number > covered:
             if (state := await self._replay_doomed(segment)) is None:
                 return False
-            state.shorten(SAVED_PRODUCERS, DETAILED_PRODUCERS)
-            data = _FORMAT.encode(_Copy(last, b64encode(state.encode()).decode()))
+            data = _FORMAT.encode(_Copy(last, _shortened(state)))
         elif copy is not None and doomed[0].number - 1 <= covered < last:
             data = _FORMAT.encode(copy._replace(segment=last))
         else:
             return False
         store_producer_state(tx, self._paths, data)
         return True
+
+    async def copy_early(self, completed: Sequence[SegmentMetadata]) -> None:
+        """Copy the state at the end of the newest completed segments, unless that was done. Raises `BKError`."""
+        segment = _newest_with_state(completed)
+        if segment is None or segment.truncation is Truncation.TRUNCATED:  # `preserve` copies that of a truncated one
+            return
+
+        async def copy(tx: TreeTransaction) -> None:
+            old = self._decode_copy(await tx.get(self._paths.producers))
+            is_preserved = old is not None and old.ledger is None and old.segment >= segment.last_number
+            if is_preserved or (old is not None and old.is_early_copy_of(segment)):
+                return
+            state = await self._replay(segment, UNKNOWN.latest)
+            if state is not None:
+                early = _Copy(segment.last_number, _shortened(state), segment.ledger_id)
+                store_producer_state(tx, self._paths, _FORMAT.encode(early))
+
+        await self._context.transact(copy)
+
+    async def _state_after(self, segment: SegmentMetadata, now_ms: int) -> ProducerState | None:
+        """Like `_replay`, but use the segment's early copy, if it has one, when the bookies fail or are slow."""
+
+        async def attempt() -> ProducerState | BookKeeperError | None:
+            try:
+                return await self._replay(segment, now_ms)
+            except BookKeeperError as error:
+                return error
+
+        replay = self._context.runtime.spawn(attempt(), name="producer state")
+        try:
+            await asyncio.wait([replay], timeout=REPLAY_SECONDS)
+            if not replay.done() or isinstance(replay.result(), BKError):
+                copy = await self._read_copy()
+                if copy is not None and copy.is_early_copy_of(segment):
+                    return ProducerState.decode(b64decode(copy.snapshot))
+            outcome = await replay
+        finally:
+            if replay.cancel():
+                await asyncio.wait([replay])
+        if isinstance(outcome, BookKeeperError):
+            raise outcome
+        return outcome
 
     async def _read_copy(self) -> _Copy | None:
         return self._decode_copy(await self._context.tree.get(self._paths.producers, fresh=True))
@@ -107,7 +169,7 @@ class StoredProducers:
     async def _replay_doomed(self, segment: SegmentMetadata) -> ProducerState | None:
         name = f"segment {segment.number} of {self._paths.name}"
         try:
-            return await self._replay(segment, UNKNOWN.latest)  # the next writer lowers that time to its own
+            return await self._state_after(segment, UNKNOWN.latest)  # the next writer lowers that time to its own
         except (BKError, CorruptEntryError, StreamStateError) as error:
             now = await self._context.ledgers.clock.read()
             if isinstance(error, BKError) and (now is None or abs(now.earliest - segment.completed_ms) < RETRY_MS):
@@ -161,6 +223,15 @@ async def state_records(
             if pause is not None:
                 await pause()
     return found[::-1]
+
+
+def _shortened(state: ProducerState) -> str:
+    state.shorten(SAVED_PRODUCERS, DETAILED_PRODUCERS)
+    return b64encode(state.encode()).decode()
+
+
+def _unless_early(copy: _Copy | None) -> _Copy | None:
+    return copy if copy is not None and copy.ledger is None else None
 
 
 def _newest_with_state(segments: Sequence[SegmentMetadata]) -> SegmentMetadata | None:
