@@ -27,6 +27,7 @@ from ..streams.catalog.streams import assign_topic_mark
 from ..streams.operations import Streams
 from ..streams.retention.policies import StreamPolicy
 from .adoptions import store_adoptions
+from .bucket_state import has_bucket_for
 from .changes import TopicChanges, stream_in_use
 from .configs import (
     LAGS,
@@ -252,7 +253,7 @@ class Topics:
         check_topic_name(name)
         configs = checked_configs(configs or {})
         check_lags(configs)
-        check_supported(configs, changed=configs)
+        check_supported(configs, changed=configs, has_bucket=await has_bucket_for(self._context.client, configs))
         topic = with_min_insync(self._new(name, partitions, configs))
         if factor is not None:
             topic = with_factor(topic, factor)
@@ -393,7 +394,7 @@ class Topics:
             topic = _existing(topics, name)
             wanted = checked_configs(changes(topic.configs))
             configs = merged_configs(topic.configs, wanted)
-            check_supported(configs, changed=wanted)
+            check_supported(configs, changed=wanted, has_bucket=has_bucket)
             changed = replace(topic, configs=configs, state=State.CHANGING)
             if MIN_INSYNC in wanted:
                 changed = with_min_insync(changed)
@@ -406,6 +407,8 @@ class Topics:
 
         await self.adopt([name])
         stored = await self.stored()
+        old = _existing(stored, name).configs
+        has_bucket = await has_bucket_for(self._context.client, merged_configs(old, changes(old)))
         planned = change(stored)[name]
         if planned.enforced_min_insync != stored[name].enforced_min_insync:
             await check_bookies(self._context, stored[name], planned, await self.policy(planned, 0))

@@ -32,6 +32,7 @@ class Effect(Enum):
     COMPACTION = auto()
     ADMISSION = auto()
     FORMAT = auto()
+    TIERING = auto()
 
 
 class Values(NamedTuple):
@@ -96,8 +97,8 @@ SETTINGS = {
     "follower.replication.throttled.replicas": Setting(_REPLICAS, ""),
     "index.interval.bytes": Setting(_integer(0, MAX_INT), 4096),
     "leader.replication.throttled.replicas": Setting(_REPLICAS, ""),
-    "local.retention.bytes": Setting(_integer(-2), -2),
-    "local.retention.ms": Setting(_integer(-2), -2),
+    "local.retention.bytes": Setting(_integer(-2), -2, Effect.TIERING),
+    "local.retention.ms": Setting(_integer(-2), -2, Effect.TIERING),
     "max.decompressed.message.bytes": Setting(_integer(1, MAX_INT - 8), MAX_INT - 8, portable=False),
     "message.downconversion.enable": Setting(_BOOLEAN, "false", portable=False),
     "message.format.version": Setting(_VERSION, "3.0-IV1", portable=False),
@@ -108,7 +109,7 @@ SETTINGS = {
     "remote.copy.lag.ms": Setting(_integer(-1), 0, portable=False),
     "remote.log.copy.disable": Setting(_BOOLEAN, "false"),
     "remote.log.delete.on.disable": Setting(_BOOLEAN, "false"),
-    "remote.storage.enable": Setting(_BOOLEAN, "false"),
+    "remote.storage.enable": Setting(_BOOLEAN, "false", Effect.TIERING),
     "segment.index.bytes": Setting(_integer(4, MAX_INT), 10 << 20),
     "segment.jitter.ms": Setting(_integer(0), 0),
     "unclean.leader.election.enable": Setting(_BOOLEAN, "false", broker_name="unclean.leader.election.enable"),

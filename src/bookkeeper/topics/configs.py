@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -17,6 +17,7 @@ from ..streams.retention.policies import INHERITING, MIN_ROLL_AGE, StreamPolicy,
 from .config_table import MAX_LONG, SETTINGS, TOPIC_ROLL_AGE, Effect, Kind, names_for
 from .errors import InvalidTopicConfigError
 from .replicas import min_quorums
+from .tier_settings import LOCAL_BYTES, LOCAL_MS, REMOTE_STORAGE, check_local_limits, tier_warnings
 from .topic import Configs, Topic, has_retention
 
 MAX_VALUE_LENGTH = 200
@@ -61,14 +62,14 @@ def _checked(name: str, given: str) -> str:
     raise InvalidTopicConfigError(f"{name}={ascii(value[:MAX_VALUE_LENGTH])[1:-1]} is invalid: expected {expected}")
 
 
-def unsupported_configs(configs: Configs) -> dict[str, str]:
+def unsupported_configs(configs: Configs, *, has_bucket: bool) -> dict[str, str]:
     """Return the reason for each of a topic's configurations that promises what no broker does here."""
     reasons = {}
-    if configs.get("remote.storage.enable") == "true":
-        reasons["remote.storage.enable"] = "there is no tiered storage, so all retained records stay on the bookies"
-        for name in "local.retention.ms", "local.retention.bytes":
+    if configs.get(REMOTE_STORAGE) == "true" and not has_bucket:
+        reasons[REMOTE_STORAGE] = "the cluster has no bucket; set one with `bookkeeper tier enable URL`"
+        for name in LOCAL_MS, LOCAL_BYTES:
             if _is_below(configs.get(name), MAX_LONG):
-                reasons[name] = "there is no tiered storage, so only retention.ms and retention.bytes free the disks"
+                reasons[name] = "the cluster has no bucket, so only retention.ms and retention.bytes free the disks"
     if _is_below(configs.get("message.timestamp.difference.max.ms"), MAX_LONG):
         reasons["message.timestamp.difference.max.ms"] = (
             "Kafka 4 has replaced it with message.timestamp.before.max.ms and message.timestamp.after.max.ms"
@@ -82,9 +83,11 @@ def _is_below(value: str | None, limit: int) -> bool:
     return value is not None and value.isdecimal() and int(value) < limit
 
 
-def check_supported(configs: Configs, changed: Container[str]) -> None:
+def check_supported(configs: Configs, changed: Collection[str], *, has_bucket: bool) -> None:
     """Raise `InvalidTopicConfigError` if one of the `changed` configurations would not have its effect."""
-    for name, reason in unsupported_configs(configs).items():
+    if has_bucket:
+        check_local_limits(configs, changed)
+    for name, reason in unsupported_configs(configs, has_bucket=has_bucket).items():
         if name in changed:
             raise InvalidTopicConfigError(f"{name}={configs[name]} is not supported, so omit it: {reason}")
 
@@ -94,8 +97,9 @@ def merged_configs(old: Configs, changes: Configs) -> dict[str, str | None]:
     return {name: value for name, value in {**old, **changes}.items() if value is not None or name in old}
 
 
-def config_warnings(topic: Topic) -> Iterator[str]:
+def config_warnings(topic: Topic, *, has_bucket: bool = False) -> Iterator[str]:
     """Yield a warning for each valid configuration whose effect would surprise a user of Kafka."""
+    yield from tier_warnings(topic, has_bucket=has_bucket)
     if (size := number(topic.configs, "max.message.bytes")) > LARGEST_RECORD:
         yield f"topic {topic.name} has max.message.bytes={size}, but a record above {LARGEST_RECORD} bytes is refused"
     with suppress(InvalidTopicConfigError):
@@ -259,9 +263,11 @@ def new_policy(topic: Topic, default: Settings) -> StreamPolicy:
     return effective_policy(topic, configured_settings(topic, {}, {}, decode_policy(default, "the namespace")), default)
 
 
-def default_configs(effective: StreamPolicy) -> dict[str, str]:
+def default_configs(effective: StreamPolicy, *, has_bucket: bool = False) -> dict[str, str]:
     """Return the default values of Kafka's topic configs, taking retention and segment limits from a stream policy."""
     values = {name: setting.default for name, setting in SETTINGS.items() if setting.portable}
+    if has_bucket:
+        values[REMOTE_STORAGE] = "true"
     if (retention := effective.retention) is not None and retention.mode is RetentionMode.AUTO:
         values["retention.ms"] = -1 if retention.max_age is None else round(min(retention.max_age * 1000, MAX_LONG))
         values["retention.bytes"] = -1 if retention.max_bytes is None else retention.max_bytes

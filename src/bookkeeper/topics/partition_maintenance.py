@@ -1,4 +1,4 @@
-"""The interface through which a broker applies retention and compaction to a partition (spec broker §2.3, §2.5)."""
+"""The interface through which a broker applies retention, compaction and tiering to a partition (spec broker §2)."""
 
 from __future__ import annotations
 
@@ -17,6 +17,8 @@ from ..streams.segments.windows import NEWEST, Focus, omits_older
 from ..streams.stream import Stream
 from .catalog import Topics
 from .configs import compaction_policy, effective_policy, upgraded_settings
+from .local_retention import LocalRetentions
+from .tier_settings import LocalPolicy
 from .topic import Topic
 
 Watch = Callable[[str, AsyncGenerator[object, None]], Awaitable[None]]
@@ -68,6 +70,26 @@ class PartitionMaintenance:
         if (topic.configs or not topic.adopted) and (default or effective_policy(topic, own, {}).retention):
             return await self._purge(written)
         return math.inf
+
+    async def retain_locally(self, retentions: LocalRetentions) -> None:
+        """Store the topic's local retention in the ledgers of the partition's completed segments."""
+        stream = await Stream.load(self._context, self._name)
+        policy = LocalPolicy.of(self._topic.configs)
+        if policy != LocalPolicy():  # new ledgers have the default
+            await self._watch("segments", stream.segment_changes())
+        await retentions.apply(policy, (await stream.segments.load()).segments, self._is_current)
+
+    async def copy_producer_state(self, written_segment: int | None) -> None:
+        """Copy the producer state to the metadata store if the next writer would need a segment that can be evicted.
+
+        `written_segment` is the number of the segment with the caller's newest batch, or None without a writer.
+        """
+        stream = await Stream.load(self._context, self._name)
+        await self._watch("segments", stream.segment_changes())
+        newest = await stream.segments.listed(NEWEST)
+        has_state_in_open_segment = any(not each.completed and each.number == written_segment for each in newest)
+        if not has_state_in_open_segment:
+            await stream.producers.copy_early([each for each in newest if each.completed])
 
     async def _delete_spared(self, ledger_id: int) -> None:
         stream = await Stream.load(self._context, self._name)

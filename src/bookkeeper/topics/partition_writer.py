@@ -93,6 +93,8 @@ class PartitionWriter(_OwnedLog):
         self.append = writer.core.send_encoded
         """Sends or queues validated records. The caller applies backpressure."""
         self.clock = stream.context.ledgers.clock
+        self._policy = writer.core.policy
+        self._size_limit: int | None = None
 
     @classmethod
     async def open(
@@ -139,8 +141,24 @@ class PartitionWriter(_OwnedLog):
 
     def set_rolling(self, stored: StreamPolicy) -> None:
         """Apply a policy's limits on the size and age of segments, starting with the open one."""
-        policy = writer_policy(stored)
-        self._core.set_rolling(policy.roll_age, policy.roll_bytes)
+        self._policy = writer_policy(stored)
+        self._apply_rolling()
+
+    def limit_size(self, limit: int | None) -> None:
+        """Roll at this size at the latest, whatever the policy says, starting with the open segment."""
+        if limit != self._size_limit:
+            self._size_limit = limit
+            self._apply_rolling()
+
+    def _apply_rolling(self) -> None:
+        sizes = [size for size in (self._policy.roll_bytes, self._size_limit) if size is not None]
+        self._core.set_rolling(self._policy.roll_age, min(sizes, default=None))
+
+    @property
+    def open_bytes(self) -> int:
+        """The size of the open segment."""
+        segment = self._core.sender.segment
+        return 0 if segment is None else segment.size
 
     async def has_outdated_quorums(self, wanted: MinQuorums | None) -> bool:
         """Return whether a writer that is opened now would have other minimum quorums. `wanted` are the topic's."""

@@ -16,6 +16,7 @@ from ..runtime.concurrency import gather_bounded
 from ..streams.operations import Streams
 from ..streams.reading.starts import Start
 from ..streams.retention.choice import OffloadedFiles, checked_choice
+from .bucket_state import has_bucket, has_bucket_for
 from .catalog import CONCURRENT_STREAMS, Topics
 from .configs import checked_configs, config_warnings, default_configs
 from .consumer import TopicConsumer, TopicRecord
@@ -93,7 +94,9 @@ class TopicAdmin:
         """Return all configurations in effect, as brokers report them. Raises `TopicNotFoundError`."""
         topic = await self._existing(name)
         own = {key: value for key, value in topic.configs.items() if value is not None}
-        return dict(sorted((default_configs(await self._catalog.policy(topic, 0)) | own).items()))
+        policy = await self._catalog.policy(topic, 0)
+        defaults = default_configs(policy, has_bucket=await has_bucket(self._namespace.context.client))
+        return dict(sorted((defaults | own).items()))
 
     async def read(
         self, name: str, start: Start = "earliest", *, partitions: Sequence[int] | None = None, tail: bool = False
@@ -157,7 +160,7 @@ class TopicAdmin:
         """
         create = partial(self._catalog.create, name, partitions, configs, replication_factor=replication_factor)
         try:
-            return _warned(await create())
+            return await self._warned(await create())
         except TopicExistsError:
             await self._catalog.finish(name)  # an earlier creation or deletion may have been interrupted
             if exist_ok:
@@ -196,7 +199,7 @@ class TopicAdmin:
         if choice is OffloadedFiles.KEEP:  # in this order, no file expires by a limit that is not meant for it
             await self._store_choice(topic.streams, choice)
         if changes:
-            topic = _warned(await self._catalog.configure(name, lambda _: changes))
+            topic = await self._warned(await self._catalog.configure(name, lambda _: changes))
         if choice is OffloadedFiles.DELETE:
             await self._store_choice(topic.streams, choice)
         return topic
@@ -271,11 +274,11 @@ class TopicAdmin:
             raise topic_not_found(self._namespace, name)
         return topic
 
-
-def _warned(topic: Topic) -> Topic:
-    for warning in config_warnings(topic):
-        log.warning("%s", warning)
-    return topic
+    async def _warned(self, topic: Topic) -> Topic:
+        is_tiering = await has_bucket_for(self._namespace.context.client, topic.configs)
+        for warning in config_warnings(topic, has_bucket=is_tiering):
+            log.warning("%s", warning)
+        return topic
 
 
 def topic_not_found(namespace: Streams, name: str) -> TopicNotFoundError:

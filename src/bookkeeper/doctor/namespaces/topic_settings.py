@@ -8,9 +8,11 @@ from collections.abc import Collection
 from ... import Namespace
 from ...runtime.concurrency import gather_bounded
 from ...streams.ledgers import Replication
+from ...topics.bucket_state import has_bucket
 from ...topics.catalog import CONCURRENT_STREAMS, Topics
 from ...topics.configs import unsupported_configs
 from ...topics.replicas import unmet_values
+from ...topics.tier_settings import depends_on_bucket
 from ...topics.topic import State, Topic
 from ..findings import Finding, Severity
 from ..wording import examples
@@ -38,10 +40,11 @@ async def ineffective_settings(namespace: Namespace, topics: Collection[Topic]) 
             "min.insync.replicas=COUNT`. It then applies to new records"
         )
         found.append(Finding("topic-replicas-unmet", Severity.WARNING, what, advice))
+    is_tiering = any(depends_on_bucket(topic.configs) for topic in ready) and await has_bucket(namespace.client)
     unsupported = [
         f"{topic.name} has {name}={topic.configs[name]}"
         for topic in ready
-        for name in unsupported_configs(topic.configs)
+        for name in unsupported_configs(topic.configs, has_bucket=is_tiering)
     ]
     if unsupported:
         what = f"topics in {namespace.path} have configurations without effect: {examples(unsupported)}"
