@@ -34,6 +34,7 @@ from .apis.transactions import TransactionApis
 from .apis.users import UserApis
 from .clients.accounts import REVIEW_SECONDS, Accounts
 from .clients.scheduler import Scheduler
+from .cluster.bucket import BucketView
 from .cluster.membership import Membership
 from .cluster.producer_ids import ProducerIds
 from .cluster.view import Cluster
@@ -50,9 +51,12 @@ from .partitions.cleaner import Cleaner
 from .partitions.registry import Partitions
 from .partitions.retention import Retention
 from .partitions.shared import Shared
+from .partitions.slow_reads import SLOW_SHARE
+from .partitions.tiering import Tiering
 from .partitions.waiting import BLOCKED_SHARE
 from .principals import MappingRules
 from .repeating import repeat
+from .segment_limit import LIMIT_SECONDS, SegmentLimit
 from .stats import Traffic
 
 log = logging.getLogger(__name__)
@@ -95,16 +99,20 @@ class Broker:
             namespace=namespace,
             config=config,
             cluster=self.cluster,
+            bucket=BucketView(namespace.client),
             producer_ids=ProducerIds(namespace),
             cache=self.cache,
             archives=ArchiveCursors(),
             responses=sending,
+            slow_reads=Pool(int(sending.limit * SLOW_SHARE)),
             blocked_batches=Pool(int(producing.limit * BLOCKED_SHARE)),
             notices=self._notices,
             scheduler=Scheduler(runtime.now),
         )
         self.partitions = Partitions(shared)
         self._retention = Retention(shared, self.partitions)
+        self._tiering = Tiering(shared, self.partitions)
+        self._segment_limit = SegmentLimit(shared, self.partitions)
         self.cleaner = Cleaner(shared, self.partitions)
         self.coordinators = Coordinators(shared)
         self._health = Health(shared, self.partitions, self.coordinators)
@@ -186,6 +194,8 @@ class Broker:
         self.service.tasks.spawn(repeat("following a restore", self._follow_restore, 1.0), name="restore")
         self.partitions.start()
         self._retention.start()
+        self._tiering.start()
+        self.service.tasks.spawn(repeat("limiting segments", self._segment_limit.update, LIMIT_SECONDS), name="limit")
         self.cleaner.start()
         self._health.start()
         self._aborts.start()
@@ -200,7 +210,8 @@ class Broker:
         await self._listeners.aclose()
         await self._aborts.close()
         await self._membership.stop()
-        parts = self._health, self._retention, self.cleaner, self.partitions, self.coordinators, self._notices
+        background = self._health, self._retention, self._tiering, self.cleaner
+        parts = *background, self.partitions, self.coordinators, self._notices
         await asyncio.gather(*(each.close() for each in parts))
         for connection in list(self.service.connections):
             connection.close()

@@ -4,6 +4,8 @@ A fetch runs in rounds. Each takes what the tail cache has for every partition, 
 concurrently, and adds the results in the request's order. If the response then lacks `min_bytes`, the fetch waits for
 a partition to change. As in Kafka, only the first batch of the response may exceed a size limit.
 
+A slow read continues in the background, and changes its partition when it ends (spec broker §3.7).
+
 The memory for responses has a reserve for consumers at the tail of a log, so they do not wait for those with a backlog
 (spec broker §7.2).
 """
@@ -58,6 +60,9 @@ MAX_CACHED_BATCHES = 16_384
 
 OPEN_SECONDS = 2.0
 """A fetch without records waits for a partition that was opened less than this ago, even beyond `max_wait_ms`."""
+
+READ_SECONDS = 0.5
+"""How long a round waits for its reads, whatever `max_wait_ms` is. Kafka waits as long for its remote storage."""
 
 SHORTEST_WAIT = 0.001
 """The resolution of the event loop's timers."""
@@ -115,6 +120,7 @@ class FetchCollector:
         self._version = request.version
         self._read_committed = request.body["isolation_level"] == READ_COMMITTED
 
+        self._max_bytes = request.body["max_bytes"]
         self._min_bytes = request.body["min_bytes"]
         """Drops to 0 once the response should not wait for more, because available records did not fit."""
         connection_limit = max(request.account.max_fetch_bytes(request.max_response_bytes), self._min_bytes)
@@ -126,6 +132,8 @@ class FetchCollector:
         """The bytes set aside for this round's reads from the bookies."""
         self._overbooking = 1
         """Concurrent reads may reserve this multiple of the room. It grows while partitions turn out to have little."""
+        self._reads_until = 0.0
+        """When this round stops waiting for its reads."""
         self._cached_batches = 0
         """The number of batches that the response has taken from the tail cache."""
         self._first_needs_read = False
@@ -265,6 +273,7 @@ class FetchCollector:
         self._overbooking = 1
         needs_read = await paced(self._add_cached, fetches)
         to_read = list(compress(fetches, needs_read))
+        self._reads_until = self._now() + READ_SECONDS
         while to_read:
             bytes_per_read = max(self._room // len(to_read), MIN_READ)
             got_room = await gather_paced(partial(self._read, bytes_per_read), to_read, CONCURRENT_READS)
@@ -368,13 +377,13 @@ class FetchCollector:
             if limit <= 0:
                 return False
             if fetch.offset < self._readable_end(partition):
-                fetch.read = await self._read_bookies(partition, fetch.offset, limit)
+                fetch.read = await self._read_bookies(fetch, partition, limit)
         except BookKeeperError as error:
             await self._fail_read(fetch, partition, error)
         return True
 
-    async def _read_bookies(self, partition: Partition, offset: int, limit: int) -> Batches:
-        """Read up to `limit` bytes of batches. Their memory stays reserved until `_add_read` takes them.
+    async def _read_bookies(self, fetch: PartitionFetch, partition: Partition, limit: int) -> Batches | None:
+        """Read about `limit` bytes of batches, unless that is slow. Their memory stays reserved for `_add_read`.
 
         The read itself reserves `limit`, which is exchanged for the real size once that is known.
         """
@@ -385,12 +394,25 @@ class FetchCollector:
             stable=partition.stable.offset if self._read_committed else None,
             markers=self._version >= FIRST_VERSION_WITH_MARKERS,
         )
+        offset = fetch.offset
+        # All that a later fetch must have in common with this one, to get the result of its read.
+        key = offset, fetch.room, self._max_bytes, self._version, self._read_committed
+        may_be_first = not self._size and not self._reserved
+        if partition.slow_reads.result_bytes(key) > limit and not may_be_first:
+            self._min_bytes = 0  # the result is left for the next fetch
+            return None
+
+        async def read_batches() -> Batches:
+            with partition.reads.request():  # lets the partition report an outage if its reads keep failing or hang
+                return await partition.reader.read(offset, options)
+
         self._pool.take(ENTRY_BYTES)  # a read ends with a whole entry, so it can exceed its limit by that much
         self._reserve(limit)
         try:
-            with partition.reads.request():  # lets the partition report an outage if its reads keep failing or hang
-                read = await partition.reader.read(offset, options)
-            self._reserve(sum(map(len, read.batches)))
+            patience = self._reads_until - self._now()
+            read = await partition.slow_reads.read(key, read_batches, max_bytes=limit, patience=patience)
+            if read is not None:
+                self._reserve(sum(map(len, read.batches)))
             return read
         finally:
             self._pool.release(ENTRY_BYTES)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from ...topics.acls import Operation
+from ...topics.tier_offsets import earliest_local, latest_tiered
+from ...topics.tier_settings import LocalPolicy
 from ..access.authorizer import CLUSTER, TOPIC
 from ..encoding import wire
 from ..errors import Code, KafkaError
@@ -34,6 +36,8 @@ class OffsetApis:
 
     def __init__(self, shared: Shared, partitions: Partitions) -> None:
         self._cluster = shared.cluster
+        self._bucket = shared.bucket
+        self._wall_ms = shared.runtime.wall_ms
         self._partitions = partitions
 
     async def list_offsets(self, request: Request[wire.ListOffsetsRequest]) -> Message:
@@ -47,7 +51,10 @@ class OffsetApis:
             partition = await finder.find(topic_name, wanted["partition_index"], wanted["current_leader_epoch"])
             timestamp = wanted["timestamp"]
             _check_timestamp(timestamp, request.version)
-            found = await _find_offset(partition, timestamp)
+            if timestamp in (EARLIEST_LOCAL, LATEST_TIERED):
+                found = await self._find_tier_bound(partition, timestamp)
+            else:
+                found = await _find_offset(partition, timestamp)
             may_have_transactions = partition.stable.in_use
             if found is not None and read_committed and may_have_transactions:
                 found = await _limit_to_stable(partition, timestamp, found)
@@ -60,6 +67,18 @@ class OffsetApis:
 
         topics = request.body["topics"]
         return await serve_partitions(topics, list_offset, name_field="name", index_field="partition_index")
+
+    async def _find_tier_bound(self, partition: Partition, timestamp: int) -> TimedOffset | None:
+        """Return the earliest local or the latest tiered offset. Offloaded records count as local ones."""
+        await offsets.high_watermark(partition)  # brings the log up to date
+        config = self._bucket.config
+        has_tiers = self._bucket.is_enabled and not LocalPolicy.of(partition.topic.configs).pinned
+        if config is None or not has_tiers:
+            return TimedOffset(partition.log.start) if timestamp == EARLIEST_LOCAL else None
+        if timestamp == EARLIEST_LOCAL:
+            return TimedOffset(await earliest_local(partition.log, config.tuning, self._wall_ms()))
+        offset = await latest_tiered(partition.log)
+        return None if offset is None else TimedOffset(offset)
 
     async def offset_for_leader_epoch(self, request: Request[wire.OffsetForLeaderEpochRequest]) -> Message:
         """Return the end offsets of leader epochs, by which consumers detect records lost in a metadata restore."""
@@ -111,10 +130,7 @@ async def _find_offset(partition: Partition, timestamp: int) -> TimedOffset | No
         return await offsets.first_at_time(partition, timestamp)
     if timestamp == MAX_TIMESTAMP:
         return await offsets.first_with_highest_time(partition)
-    if timestamp == LATEST_TIERED:
-        return None  # clients see offloaded records as local ones
-
-    # The timestamp is one of `_LOG_BOUNDS`.
+    assert timestamp in (LATEST, EARLIEST)
     end = await offsets.high_watermark(partition)  # this also brings the log start offset up to date
     return TimedOffset(end if timestamp == LATEST else partition.log.start)
 

@@ -11,6 +11,7 @@ from functools import partial
 from itertools import compress, cycle, islice
 from typing import TypeAlias, TypeVar
 
+from ... import StreamPolicy
 from ...errors import BookKeeperError, LockError, NotOwnerError
 from ...runtime import TaskScope
 from ...runtime.tasks import overlapped
@@ -75,6 +76,7 @@ class AdminApis:
         self._operations = asyncio.Semaphore(MAX_OPERATIONS)
         self._namespace = shared.namespace
         self._config = shared.config
+        self._bucket = shared.bucket
         self._cluster = shared.cluster
         self._catalog = shared.cluster.catalog
 
@@ -258,12 +260,12 @@ class AdminApis:
             if "error_code" in (result := _with_outcome(outcomes, result)):
                 return result
             topic = _outcome(outcomes, name := result["name"])
-            _log_warnings(topic)
+            self._log_warnings(topic)
             result = result | {"topic_id": bytes.fromhex(topic.id)}
             if request.access.allows(Operation.DESCRIBE_CONFIGS, TOPIC, name):
                 result["num_partitions"] = topic.partitions
                 result["replication_factor"] = wanted[name].replication_factor or self._factor(topic)
-                result["configs"] = _topic_configs(topic, default_configs(new_policy(topic, defaults)))
+                result["configs"] = self._topic_configs(topic, new_policy(topic, defaults))
             return result
 
         results = await self._for_each_topic(request.body["topics"], validate, _topic_name)
@@ -422,7 +424,7 @@ class AdminApis:
                     check_topic_name(name)
                 raise TopicNotFoundError(f"there is no topic {name}")
             else:
-                configs = _topic_configs(topic, default_configs(await self._catalog.policy(topic, 0)))
+                configs = self._topic_configs(topic, await self._catalog.policy(topic, 0))
             plain: Message = {} if request.body["include_synonyms"] else {"synonyms": []}
             return {"configs": [config | plain for config in configs if not keys or config["name"] in keys]}
 
@@ -471,8 +473,15 @@ class AdminApis:
             message = "only topics can be configured this way: change a broker's settings and restart it"
             raise KafkaError(Code.INVALID_REQUEST, message)
         checked_configs(values)
-        _log_warnings(await self._catalog.configure(resource["resource_name"], change, dry_run=dry_run))
+        self._log_warnings(await self._catalog.configure(resource["resource_name"], change, dry_run=dry_run))
         await self._cluster.refresh()
+
+    def _topic_configs(self, topic: Topic, policy: StreamPolicy) -> list[Message]:
+        return _topic_configs(topic, default_configs(policy, has_bucket=self._bucket.is_enabled))
+
+    def _log_warnings(self, topic: Topic) -> None:
+        for warning in config_warnings(topic, has_bucket=self._bucket.is_enabled):
+            log.warning("%s", warning)
 
 
 def _topic_name(wanted: wire.CreatableTopic | wire.CreatePartitionsTopic) -> Message:
@@ -524,11 +533,6 @@ def _authorize_configs(access: Access, operation: Operation, resource: _Resource
 
 def _resource_id(resource: _Resource) -> Message:
     return {"resource_type": resource["resource_type"], "resource_name": resource["resource_name"]}
-
-
-def _log_warnings(topic: Topic) -> None:
-    for warning in config_warnings(topic):
-        log.warning("%s", warning)
 
 
 def _partitions_and_factor(wanted: wire.CreatableTopic) -> tuple[int, int]:

@@ -26,6 +26,7 @@ from .batch_reader import BatchReader
 from .outages import Outage
 from .producers import ProducerTable
 from .shared import Shared
+from .slow_reads import SlowReads
 
 log = logging.getLogger(__name__)
 
@@ -53,6 +54,7 @@ class Partition:
         name = topic.stream(index)
         self.log = PartitionLog(shared.namespace.context, name, shared.cluster.leader_epoch, repeat, self.changed)
         self.reader = BatchReader(shared, self.log)
+        self.slow_reads = SlowReads(shared, name, self.changed)
         self.stable = StableOffset(self.log, shared.notices, now, self.changed)
         """Tracks the last stable offset, once the partition may have transactions."""
         self.cache_key = object()
@@ -99,6 +101,7 @@ class Partition:
         assert self.stopped is not None
         await self.tasks.close()
         self.stable.close()
+        await self.slow_reads.close()
         await self.reader.close()
         await self.log.close()
 

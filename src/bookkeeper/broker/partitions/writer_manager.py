@@ -196,6 +196,7 @@ class WriterManager:
             await writer.confirm_ownership()
 
         writer.allow_batches(self._shared.cluster.stores_batches(partition.topic))
+        writer.limit_size(self._shared.bucket.segment_limit)
         appender = Appender(self._shared, writer, self._log, partition.stable, producers, partition.cache_key)
         partition.appender = appender
         if writer.transactional and not partition.stable.in_use:
@@ -268,7 +269,7 @@ class WriterManager:
             policy = await self._shared.cluster.catalog.policy(partition.topic, partition.index)
             if await writer.has_outdated_quorums(min_quorums(partition.topic)):
                 return
-            writer.set_rolling(with_rolling(partition.topic, policy))
+            writer.set_rolling(with_rolling(partition.topic, policy, has_bucket=self._shared.bucket.is_enabled))
             await writer.apply_format()
             await self._until_policy_is_due()
 
