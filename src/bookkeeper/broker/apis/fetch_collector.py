@@ -396,7 +396,8 @@ class FetchCollector:
         )
         offset = fetch.offset
         # All that a later fetch must have in common with this one, to get the result of its read.
-        key = offset, fetch.room, self._max_bytes, self._version, self._read_committed
+        client_limits = fetch.slot.wanted["partition_max_bytes"], self._max_bytes
+        key = offset, client_limits, self._version, self._read_committed
         may_be_first = not self._size and not self._reserved
         if partition.slow_reads.result_bytes(key) > limit and not may_be_first:
             self._min_bytes = 0  # the result is left for the next fetch
