@@ -6,9 +6,9 @@ import pytest
 
 from bookkeeper import LATEST, MergingPolicy, Position, StreamPolicy
 from bookkeeper.broker.errors import Code
+from bookkeeper.client import cluster_clock
 from bookkeeper.errors import IncorrectParameterError, Unsupported
 from bookkeeper.metadata.stores.records.store import Table
-from bookkeeper.streams import clock
 from bookkeeper.streams.segments.named import NamedSegments
 from bookkeeper.streams.transactions import index
 from bookkeeper.streams.transactions.notices import Notices
@@ -190,7 +190,7 @@ async def test_maintenance_ends_a_transaction_that_began_while_the_time_was_unkn
     await k.create()
     p = await producer(k, timeout_ms=20_000)
     with monkeypatch.context() as patch:
-        patch.setattr(clock.ClusterClock, "cached", lambda _: clock.UNKNOWN)
+        patch.setattr(cluster_clock.ClusterClock, "cached", lambda _: cluster_clock.UNKNOWN)
         await send(p, "x")
         k.brokers.kill("k1")
     k.sim.cluster.expire_session("k1")
