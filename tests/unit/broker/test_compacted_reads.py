@@ -140,7 +140,8 @@ async def test_a_fetch_continues_in_the_ledger_that_replaced_the_one_it_was_read
 
     await write(k, "xaxbx")
     monkeypatch.setattr(PartitionLog, "open_ledger", overtaken)
-    assert list(decode_batches(await fetch_bytes(k))) == [1, 3, 4]
+    result = await k.client.fetch("t", 0, 0, wait_ms=20_000)
+    assert list(result["records"]) == [1, 3, 4]
 
 
 @simulated(tail_cache_bytes=0)

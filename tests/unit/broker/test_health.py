@@ -25,7 +25,10 @@ async def traffic(k, *kinds):
     async def repeat(kind, client):
         while True:
             with suppress(OSError):
-                succeeded.extend([kind] * (not (await REQUESTS[kind](client))["error_code"]))
+                result = await REQUESTS[kind](client)
+                is_still_reading = kind == "fetch" and not result["records"]
+                if not result["error_code"] and not is_still_reading:
+                    succeeded.append(kind)
             client.reset()
             await asyncio.sleep(1)
 

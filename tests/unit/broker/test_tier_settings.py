@@ -48,9 +48,8 @@ async def bounds(k):
 
 
 async def marked(k):
-    return {
-        each.ledger_id: len(each.missing) async for each in k.ns.client.context.driver.unwrapped.underreplication.list()
-    }
+    marks = k.ns.client.context.driver.unwrapped.underreplication
+    return {each.ledger_id: len(each.replicas) async for each in marks.list()}
 
 
 @simulated()
