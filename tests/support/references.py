@@ -134,7 +134,7 @@ class Reference:
         return not self.rows or set(self.rows) <= pages()[self.page].rows(self.number)
 
 
-_NAMES = "autorecovery-admin|bookie-server|bookie-storage|broker|client|cluster|metadata|safety|streams|wire-protocol"
+_NAMES = "autorecovery-admin|bookie-server|bookie-storage|broker|client|cluster|metadata|safety|streams|tiering|wire-protocol"
 _GAP = r"(?:\s|#\s)*"  # a line may end between the words of a reference, also in a comment
 _ROWS = r"\d+(?:(?:,| to| and|\u2013)" + _GAP + r" ?\d+(?!\w|\.\d))*"
 _SECTION = re.compile(
@@ -235,6 +235,7 @@ FAMILIES = {
         Family("FX", "safety"),
         Family("SEC", "safety"),
         Family("GATE", "safety"),
+        Family("TI", "tiering"),
         Family("C", "client"),
         Family("A", "bookie-storage", hyphen=False),
         Family("R", "bookie-storage", hyphen=False),

@@ -13,7 +13,7 @@ from typing import NamedTuple, TypeVar
 
 from ..errors import BucketUnavailable, DamagedObject, NoSuchObject, ObjectChanged
 from ..runtime import Runtime
-from ..runtime.objects.api import ObjectInfo
+from ..runtime.object_store import ObjectInfo
 from . import keys
 from .head import HEAD_FORMAT, Head
 from .index import INLINE, Block, Index, decode_block, decode_index

@@ -8,7 +8,7 @@ from contextlib import aclosing, suppress
 
 from ..errors import BucketUnavailable, ConfigurationError, NoSuchObject, ObjectChanged
 from ..runtime import Runtime
-from ..runtime.objects.api import ObjectStore
+from ..runtime.object_store import ObjectStore
 from . import keys
 from .bucket import REQUEST_SECONDS, Bucket
 

@@ -40,7 +40,7 @@ class ClusterClock:
     """Caches the time on which the cluster's machines agree."""
 
     def __init__(self, client: BookKeeper) -> None:
-        self._client = client
+        self._bookkeeper = client
         self._runtime = client.context.runtime
         self._bounds: Offset | None = None
         self._confirmed = False
@@ -66,7 +66,7 @@ class ClusterClock:
         """Like `bounds`, but never wait. An outdated result is renewed in the background."""
         if not self._is_outdated():
             return self._reading() or UNKNOWN
-        tasks = self._client.context.tasks
+        tasks = self._bookkeeper.context.tasks
         if (self._refresh is None or self._refresh.done()) and not tasks.closed:
             self._refresh = tasks.spawn(self.read(), name="cluster clock")
         return UNKNOWN if self._has_jumped() else self._reading() or UNKNOWN
@@ -87,7 +87,7 @@ class ClusterClock:
         return self._bounds and Reading(now + self._bounds.low, now + self._bounds.high, self._confirmed)
 
     async def _ask(self) -> None:
-        votes = await read_clocks(self._client)
+        votes = await read_clocks(self._bookkeeper)
         local = self._local = local_offset(self._runtime)
         bounds = self._bounds = votes.bounds(local)
         agrees = bounds is not None and all(abs(each - local) <= TOLERANCE_MS for each in bounds)

@@ -34,7 +34,7 @@ from itertools import islice
 from random import Random as Random
 from typing import Any, NoReturn, Protocol, TypeVar
 
-from .objects.api import ObjectStore
+from .object_store import ObjectStore
 
 T = TypeVar("T")
 

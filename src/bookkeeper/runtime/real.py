@@ -29,7 +29,7 @@ from .disk.files import RealFiles
 from .disk.kernel_sync import KernelSync
 from .key_value import open_store
 from .network import RealNetwork
-from .objects.api import ObjectStore
+from .object_store import ObjectStore
 from .threads import Threads
 
 _OF_THREAD: int | None = getattr(resource, "RUSAGE_THREAD", None)  # Linux has it

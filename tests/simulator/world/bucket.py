@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeVar
 
 from bookkeeper.errors import BucketUnavailable, NoSuchObject, ObjectChanged
-from bookkeeper.runtime.objects.api import ObjectInfo, ObjectStore, VersionedObject
+from bookkeeper.runtime.object_store import ObjectInfo, ObjectStore, VersionedObject
 
 if TYPE_CHECKING:
     from .world import World

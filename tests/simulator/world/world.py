@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from bookkeeper.runtime.api import BackgroundSync, File, KeyValueStore, Runtime, Workers
-from bookkeeper.runtime.objects.api import ObjectStore
+from bookkeeper.runtime.object_store import ObjectStore
 
 from .bucket import SimulatedBucket, SimulatedObjects
 from .disk import MachineCrashed, SimulatedDisk, SimulatedFiles

@@ -1,1 +1,1 @@
-"""Object stores: the interface (`api`), and its implementations for S3 and for a directory."""
+"""The implementations of `object_store`, for S3 and for a directory."""

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 
 from ...errors import BucketUnavailable, NoSuchObject, ObjectChanged
 from ..api import Runtime
-from .api import ObjectInfo, ObjectStore, VersionedObject
+from ..object_store import ObjectInfo, ObjectStore, VersionedObject
 
 T = TypeVar("T")
 

@@ -7,7 +7,7 @@ from urllib.parse import unquote, urlsplit
 from ...errors import ConfigurationError
 from ...version import install_hint
 from ..api import Runtime
-from .api import ObjectStore
+from ..object_store import ObjectStore
 from .directory import DirectoryObjects
 
 _FORMS = "s3://BUCKET/PREFIX, or file:///DIRECTORY for a cluster on one machine"

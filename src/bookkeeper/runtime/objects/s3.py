@@ -14,7 +14,7 @@ from obstore.store import S3Store
 
 from ...errors import BucketUnavailable, NoSuchObject, ObjectChanged
 from ..aws import S3Bucket
-from .api import ObjectInfo, ObjectStore, VersionedObject
+from ..object_store import ObjectInfo, ObjectStore, VersionedObject
 
 PAGE_OBJECTS = 1000
 RETRIES = 2

@@ -7,11 +7,13 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from bookkeeper.autorecovery.tiering.service import Tiering
+from bookkeeper.bookie.tier.marker import write_marker
 from bookkeeper.client.client import BookKeeper
 from bookkeeper.metadata.api import MetadataDriver
 from bookkeeper.metadata.stores.records.store import PERMANENT, Table, Transaction
 
 from ...world.cluster import SimulatedCluster
+from ...world.disk import SimulatedFiles
 from ..simulation import Simulation
 
 T = TypeVar("T")
@@ -40,11 +42,13 @@ class Clone:
 
     async def start(self, *, disks_of: str | None = None) -> None:
         """Start the clone, with new disks or with the disk id of one of the original's bookies."""
+        self.has_copied_disks = disks_of is not None
+        marker = None if disks_of is None else self._sim.cluster.bookies[disks_of].parts.bucket_link.saved_marker
         assert await self.cluster.start_bookie(BOOKIE)
-        if disks_of is not None:
-            self.has_copied_disks = True
+        if marker is not None:
+            directories = self.cluster.bookies[BOOKIE].directories
             await self.cluster.stop_bookie(BOOKIE)
-            copy_tier_marker(self._sim.cluster, disks_of, self.cluster, BOOKIE)
+            write_marker(SimulatedFiles(self.cluster.machine(BOOKIE).disk), directories, marker)
             assert await self.cluster.start_bookie(BOOKIE)
         self._sim.begin(WORKER, self._lead())
 
