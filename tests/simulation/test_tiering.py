@@ -84,7 +84,7 @@ def test_closed_ledgers_are_uploaded_and_open_ones_are_not(shape):
         still_open = await s.create(await s.connect("w"))
         await s.append(still_open, 3)
         ledgers = await site.uploaded(2, **shape)
-        assert all(is_tiered(s.stored(ledger)) for ledger in ledgers)
+        assert [ledger.id for ledger in ledgers if not is_tiered(s.stored(ledger))] == []
         assert site.keys_of(still_open) == []
         status = await site.until_status(lambda status: status.uploaded_ledgers == 2)
         assert status.uploaded_bytes == sum(s.stored(ledger).length for ledger in ledgers)
@@ -98,7 +98,7 @@ def test_an_outage_delays_uploads_and_shows_in_the_status():
         site = await Site.enabled(s)
         site.bucket.faults = BucketFaults(is_down=True)
         (ledger,) = await closed_ledgers(s, 1)
-        with pytest.raises(BucketUnavailable, match="1 ledgers are not uploaded; .* simulated bucket has failed"):
+        with pytest.raises(BucketUnavailable, match=r"1 ledgers are not uploaded; .* simulated bucket has failed"):
             await site.flush()
         assert (await site.status()).waiting_seconds > 50
         assert await site.local_copies(ledger) == 3
@@ -345,7 +345,7 @@ def test_a_restore_imports_the_later_uploads_and_the_cluster_resumes_by_itself(k
 
         await site.start_worker()
         await site.until_status(lambda status: status.ownership == "owner" and not status.importing)
-        assert all(is_tiered(s.stored(ledger)) for ledger in ledgers)
+        assert [ledger.id for ledger in ledgers if not is_tiered(s.stored(ledger))] == []
         assert (s.metadata.current(deleted.id) is None) == (kind != "backup before enabling")
         await site.read_all(ledgers)
         await site.uploaded()

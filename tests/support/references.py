@@ -134,7 +134,10 @@ class Reference:
         return not self.rows or set(self.rows) <= pages()[self.page].rows(self.number)
 
 
-_NAMES = "autorecovery-admin|bookie-server|bookie-storage|broker|client|cluster|metadata|safety|streams|tiering|wire-protocol"
+_NAMES = (
+    "autorecovery-admin|bookie-server|bookie-storage|broker|client|cluster|metadata|safety|streams|tiering"
+    "|wire-protocol"
+)
 _GAP = r"(?:\s|#\s)*"  # a line may end between the words of a reference, also in a comment
 _ROWS = r"\d+(?:(?:,| to| and|\u2013)" + _GAP + r" ?\d+(?!\w|\.\d))*"
 _SECTION = re.compile(
