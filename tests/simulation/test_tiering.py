@@ -354,7 +354,8 @@ def test_a_restore_imports_the_later_uploads_and_the_cluster_resumes_by_itself(k
     async def check_recoverable(driver, ledger_id):
         await (await records_of(driver)).check_recoverable(ledger_id)
 
-    play(scenario)
+    # Unlike a real snapshot, the simulated one gives each record a new time of creation.
+    play(scenario, storeSystemtimeAsLedgerCreationTime=kind == "snapshot")
 
 
 def test_a_restore_drops_the_record_of_a_ledger_that_was_swept_after_the_backup():

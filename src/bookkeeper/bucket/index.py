@@ -9,7 +9,7 @@ from __future__ import annotations
 import struct
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -94,8 +94,11 @@ class Index:
         return found
 
     def matches(self, metadata: LedgerMetadata) -> bool:
-        """Return whether this is an upload of that ledger, with every entry that its metadata does not call lost."""
-        if not same_ledger(self.metadata, metadata):
+        """Return whether this upload fits a ledger, and has every entry that the ledger's metadata does not call lost.
+
+        The creation time is ignored, because it can change when metadata moves to another store.
+        """
+        if not same_ledger(self.metadata, replace(metadata, ctime=self.metadata.ctime)):
             return False
         omitted = lost_entries(self.metadata)
         lost = lost_entries(metadata)
@@ -103,6 +106,10 @@ class Index:
         if stored_count + (omitted.count if omitted else 0) != self.metadata.last_entry_id + 1:
             return False
         return omitted is None or (lost is not None and not lost.missing(omitted))
+
+    def is_upload_of(self, metadata: LedgerMetadata) -> bool:
+        """Like `matches`, for a ledger whose tier record does not name this upload. Its id may have been reused."""
+        return metadata.ctime == self.metadata.ctime and self.matches(metadata)
 
     def part_sizes(self) -> dict[str, int]:
         """Return the size of each part by key."""

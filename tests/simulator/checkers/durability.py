@@ -56,7 +56,12 @@ def _check_fences(name: str, bookie: Bookie, promises: BookiePromises, history: 
     for ledger_id in filter(is_forgotten, promises.packed):
         raise Violation(f"{name} has forgotten the packed fence of ledger {ledger_id}")
     for packed in bookie.storage.packed_fences():
-        promises.packed.update(dict.fromkeys(packed.between(0, MAX_LEDGER_ID + 1)))
+        ledger_ids = packed.between(0, MAX_LEDGER_ID + 1)
+        # An eviction packs its fence beforehand, and the ledger's record stays in force until the eviction happens.
+        in_force = (
+            each for each in ledger_ids if bookie.storage.is_fenced(each) or not bookie.storage.has_record(each)
+        )
+        promises.packed.update(dict.fromkeys(in_force))
 
 
 async def _check_ledger(

@@ -136,7 +136,7 @@ class _Importer:
         record = replace(found.record, unclaimed=old.unclaimed if old else None)
 
         def is_unchanged(metadata: LedgerMetadata) -> bool:
-            return tier_record(metadata) == old and index.matches(_with_losses_of(index, metadata))
+            return tier_record(metadata) == old and index.is_upload_of(_with_losses_of(index, metadata))
 
         def with_upload(metadata: LedgerMetadata) -> LedgerMetadata:
             return with_tier_record(
@@ -194,7 +194,9 @@ class _Importer:
             except DamagedObject as error:
                 log.warning("ignoring an upload: %s", error)
                 continue
-            if index.is_complete(objects.sizes) and (ledger is None or index.matches(_with_losses_of(index, ledger))):
+            if index.is_complete(objects.sizes) and (
+                ledger is None or index.is_upload_of(_with_losses_of(index, ledger))
+            ):
                 size = objects.sizes[upload.index_key] + sum(index.part_sizes().values())
                 return _Found(index, TierRecord(upload.ledger_id, upload.token, size, self._tier.runtime.wall_ms()))
         return None

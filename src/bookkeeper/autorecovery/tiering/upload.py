@@ -88,7 +88,7 @@ async def _store_record(tier: TierContext, before: LedgerMetadata, index: Index,
     record = replace(record, unclaimed=replaced.unclaimed if replaced else None)
 
     def is_unchanged(metadata: LedgerMetadata) -> bool:
-        return metadata.closed and index.matches(metadata) and tier_record(metadata) == replaced
+        return metadata.closed and index.is_upload_of(metadata) and tier_record(metadata) == replaced
 
     ledgers = tier.driver.ledgers
     current = await ledgers.read(record.ledger, fresh=True)

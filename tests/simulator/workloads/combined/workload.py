@@ -269,15 +269,15 @@ class CombinedWorkload:
         await self._on_verifier(self._check_all())
         if variant in ("healing", "failing", "combined"):
             await self._await_health()
+        if self._tiers is not None:
+            await self._tiers.maybe_disable()
+            self._tiers.stop()
         if self._machines is not None and not self.faults.lost and not self.configuration.acknowledges_early:
             await self._machines.restart_a_machine()
         if self._drains is not None:
             await self._on_verifier(self._check_drain(self._drains))
         if variant == "scrubbing":
             await self._await_scrubbing()
-        if self._tiers is not None:
-            await self._tiers.maybe_disable()
-            self._tiers.stop()
         for name in self.cluster.names:
             self.cluster.machine(name).power_off()
             if variant == "losing" or self.configuration.acknowledges_early:  # only one may lose data at a time

@@ -1,0 +1,80 @@
+"""Removes each condition of a deletion in the bucket (TI-6)."""
+
+from bookkeeper.autorecovery.tiering import sweep
+from bookkeeper.autorecovery.tiering.sweep import Sweep
+from bookkeeper.bucket import keys
+from bookkeeper.bucket.owner import Owner
+from bookkeeper.metadata.cluster_state.restores import RestoreRecords
+from tests.simulation import test_tiering as scenarios
+
+from .registry import mutation, returning
+from .searches import Script
+
+NEEDED = "which ledger .* needs"
+EARLY = "too early"
+
+
+def script(scenario, match):
+    return Script(scenario, Exception, match, limit=3)
+
+
+@mutation(script(scenarios.deleted_ledgers_go_after_two_sweeps, EARLY))
+def one_sweep_deletes(monkeypatch):
+    class Everything(set):
+        def __contains__(self, _):
+            return True
+
+    monkeypatch.setattr(Sweep, "_read_lists", returning(([], Everything())))
+
+
+@mutation(script(scenarios.deleted_ledgers_go_after_two_sweeps, EARLY))
+def sweeps_need_no_time_between_them(monkeypatch):
+    monkeypatch.setattr(sweep, "_has_passed", lambda *_: True)
+
+
+@mutation(script(scenarios.a_ledger_that_returns_during_a_sweep_is_kept, NEEDED))
+def a_sweep_trusts_its_scan(monkeypatch):
+    async def all_listed(self, uploads):
+        objects = await self._bucket.objects_of(uploads[0].ledger_id)
+        return [key for key in objects.sizes if keys.upload_of(key) in uploads]
+
+    monkeypatch.setattr(Sweep, "_still_unneeded", all_listed)
+
+
+@mutation(script(scenarios.an_older_upload_stays_while_the_newer_one_is_damaged, EARLY))
+def a_sweep_trusts_the_tier_record(monkeypatch):
+    monkeypatch.setattr(Sweep, "_is_intact", returning(True))
+
+
+@mutation(script(scenarios.nothing_is_swept_during_a_suspected_restore, EARLY))
+def a_sweep_ignores_a_restore(monkeypatch):
+    monkeypatch.setattr(RestoreRecords, "hold_or_suspicion", returning(None))
+
+
+@mutation(script(scenarios.an_exact_copy_that_loses_the_bucket_deletes_nothing, NEEDED))
+def a_sweep_checks_its_ownership_only_at_its_start(monkeypatch):
+    check = Sweep._check_safety
+
+    async def once(self):
+        self._check_safety = returning(None)
+        await check(self)
+
+    monkeypatch.setattr(Sweep, "_check_safety", once)
+
+
+@mutation(script(scenarios.a_clone_with_other_disks_deletes_nothing_while_the_original_is_stopped, NEEDED))
+def any_site_may_own_the_bucket(monkeypatch):
+    monkeypatch.setattr(Owner, "_prove_site", returning(None))
+
+
+@mutation(script(scenarios.a_clone_with_other_disks_deletes_nothing_while_the_original_is_stopped, NEEDED))
+def a_report_proves_that_its_bookie_runs(monkeypatch):
+    async def reported(self, _is_enough):
+        return {name: report.disk_id for name, report in (await self._reports.read()).items()}
+
+    monkeypatch.setattr(Owner, "_call_roll", reported)
+
+
+@mutation(script(scenarios.an_exact_copy_that_wins_the_bucket_deletes_nothing, NEEDED))
+def a_sweep_ignores_a_contest(monkeypatch):
+    monkeypatch.setattr(Owner, "is_contested", returning(False))
