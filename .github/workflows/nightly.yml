@@ -20,6 +20,8 @@ jobs:
           - --workload combined
           - --workload combined --restoring
           - --workload combined --transacting
+          - --workload combined --tiering
+          - --workload combined --tiering --restoring
           - --workload broker
           - --workload sinks
           - --workload speeds

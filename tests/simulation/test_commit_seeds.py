@@ -15,6 +15,7 @@ RUNS = {
     "combined": (Options("combined"), 12),
     "restoring": (Options("combined", restoring=True, production=False), 3),
     "transacting": (Options("combined", transacting=True, production=False), 2),
+    "tiering": (Options("combined", tiering=True, production=False), 1),
     "broker": (Options("broker"), 3),
     "speeds": (Options("speeds"), 2),
 }

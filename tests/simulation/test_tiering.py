@@ -345,7 +345,7 @@ def test_a_restore_imports_the_later_uploads_and_the_cluster_resumes_by_itself(k
 
         await site.start_worker()
         await site.until_status(lambda status: status.ownership == "owner" and not status.importing)
-        assert [ledger.id for ledger in ledgers if not is_tiered(s.stored(ledger))] == []
+        assert [s.stored(ledger) for ledger in ledgers if not is_tiered(s.stored(ledger))] == []
         assert (s.metadata.current(deleted.id) is None) == (kind != "backup before enabling")
         await site.read_all(ledgers)
         await site.uploaded()
@@ -355,7 +355,7 @@ def test_a_restore_imports_the_later_uploads_and_the_cluster_resumes_by_itself(k
         await (await records_of(driver)).check_recoverable(ledger_id)
 
     # Unlike a real snapshot, the simulated one gives each record a new time of creation.
-    play(scenario, storeSystemtimeAsLedgerCreationTime=kind == "snapshot")
+    play(scenario, storeSystemTimeAsLedgerCreationTime=kind == "snapshot")
 
 
 def test_a_restore_drops_the_record_of_a_ledger_that_was_swept_after_the_backup():

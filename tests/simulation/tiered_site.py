@@ -21,7 +21,7 @@ from tests.simulator.workloads.combined.clones import Clone
 from .healing import closed_ledgers, healers
 
 URL = "s3://simulated/cluster"
-SWEEP_SECONDS = 10.0
+SWEEP_SECONDS = 20.0
 TUNING = Tuning(
     head_seconds=2, round_seconds=0.5, local_seconds=0, sweep_seconds=SWEEP_SECONDS, block_bytes=200, part_bytes=500
 )
