@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Sequence, Set
 from enum import Enum, auto
 from itertools import islice
 from typing import NamedTuple
@@ -91,8 +91,8 @@ class WaitingLedgers:
     ) -> bool:
         """Let an examined ledger wait if it lacks only copies on absent bookies, and no bookie can take any of them.
 
-        Returns whether it waits. `damages` are those that the examination has found, and `mark_version` is the version
-        that the mark had when the worker locked the ledger.
+        Returns whether the ledger waits. The examination has found the id of its `last_confirmed` entry, and `damages`:
+        the fragments that lack copies. `mark_version` is the mark's version when the worker locked the ledger.
         """
         missing = frozenset(bookies_of(record) - await self._repair.bookie_cache.available())
         damaged = {bookie for damage in damages for bookie in damage.bookies}
@@ -147,21 +147,24 @@ class WaitingLedgers:
             return _Finding.REPAIRABLE  # a bookie has returned, or another worker has replaced it
         if await self._can_progress(record, last_confirmed, missing):
             return _Finding.REPAIRABLE
-        mark = await self._marks.info(ledger_id)
-        if mark is None:
+        if await self._has_mark_changed(ledger_id, cause, available):
             return _Finding.CHANGED
-        # A writer keeps renewing the mark for an absent bookie. Only a report about a running one can be acted on.
-        names_running_bookie = not available.isdisjoint(mark.replicas)
-        if names_running_bookie:
-            was_reported_again = await self._marks.mark_version(ledger_id) != cause.mark_version
-            if was_reported_again:
-                return _Finding.CHANGED
         return _Finding.NOTHING
 
-    async def _can_progress(self, record: LedgerMetadata, last_confirmed: int, missing: frozenset[BookieId]) -> bool:
-        """Return whether the ledger has an abandoned recovery to finish, or a replacement for a `missing` bookie."""
-        if record.state is LedgerState.IN_RECOVERY:
+    async def _has_mark_changed(self, ledger_id: int, cause: _Cause, available: Set[BookieId]) -> bool:
+        """Return whether a waiting ledger's mark was cleared, or has a new report that is worth an examination."""
+        mark = await self._marks.info(ledger_id)
+        if mark is None:
             return True
+        names_only_absent_bookies = available.isdisjoint(mark.replicas)
+        if names_only_absent_bookies:
+            return False  # a writer keeps reporting those, and the worker can do nothing about them
+        return await self._marks.mark_version(ledger_id) != cause.mark_version  # each report changes the version
+
+    async def _can_progress(self, record: LedgerMetadata, last_confirmed: int, missing: frozenset[BookieId]) -> bool:
+        """Return whether the ledger has an unfinished recovery, or a replacement for a `missing` bookie."""
+        if record.state is LedgerState.IN_RECOVERY:
+            return True  # the recovering client may have died, and the worker then recovers the ledger itself
         present = bookies_of(record) - missing
         for fragment in fragments_of(record, last_confirmed):
             missing_indexes = fragment.gone(present)  # in the fragment's ensemble
@@ -177,7 +180,7 @@ class WaitingLedgers:
         if count == self._reported_count or is_too_soon:
             return
         self._reported_count = count
-        if count:
+        if count:  # a fall to 0 is not logged, and so does not delay the next line
             self._reported_at = now
             log.warning(
                 "%d under-replicated ledgers wait for a bookie that can take their copies: start the missing "

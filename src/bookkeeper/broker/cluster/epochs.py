@@ -38,7 +38,11 @@ UNKNOWN_EPOCH = -1
 
 
 def first_assignment_epoch(record_epoch: int) -> int:
-    """Return the lowest assignment epoch that belongs to a record epoch."""
+    """Return the lowest assignment epoch that belongs to a record epoch.
+
+    In a new cluster, both counters start at the same value. A restore makes the assignment epoch skip ahead.
+    """
+    # A record epoch is the number of a block of ledger ids. A new cluster uses block 0, or on etcd block 1.
     was_restored = record_epoch > LAST_INITIAL_BLOCK
     if not was_restored:
         return record_epoch
@@ -63,6 +67,21 @@ class AssignmentEpoch(NamedTuple):
             return self.latest
         own = min(topic.leader_epochs[partition], self.latest)  # a backup may have copied the topic after the counter
         return max(own, self.floor)
+
+
+def _past_known_epochs(stored: AssignmentEpoch, *, highest_seen: int, record_epoch: int) -> AssignmentEpoch:
+    """Return the `stored` assignment epoch, raised past the values that clients may know from before a restore.
+
+    Those are the values of earlier record epochs, and those up to the highest that this broker has seen.
+    """
+    lowest_allowed = first_assignment_epoch(record_epoch)
+    was_set_back = stored.latest < highest_seen  # only a restore does that
+    if was_set_back:
+        lowest_allowed = max(lowest_allowed, next_epoch(highest_seen))
+    if stored.latest >= lowest_allowed:
+        return stored
+    # The new floor raises the leader epoch of every partition, which makes each consumer validate its position.
+    return AssignmentEpoch(latest=lowest_allowed, floor=lowest_allowed)
 
 
 class _Record(NamedTuple):
@@ -100,10 +119,15 @@ class LeaderEpoch:
         """Set when this broker has found a higher record epoch in a ledger id, which `publish` must store."""
         self._reading = asyncio.Lock()
         self._reads_started = 0
+        """The reads of `catch_up` are numbered from 1, in the order in which they start."""
         self._reads_done = 0
+        """The number of the latest read that has succeeded."""
 
     def issued(self, ledger_id: int) -> int:
-        """Return the record epoch of a ledger id, and advance the broker's record epoch to at least that value."""
+        """Note that the cluster has issued a ledger id, and return the id's record epoch.
+
+        If that is higher than this broker's record epoch, the broker adopts it, and wakes `publish` to store it.
+        """
         epoch = epoch_of(ledger_id)
         if epoch > self.value:
             self.value = epoch
@@ -113,10 +137,13 @@ class LeaderEpoch:
     async def catch_up(self) -> None:
         """Advance this broker's record epoch to at least that of the newest record that any broker has served.
 
-        Concurrent callers share one read. Gives up if the metadata store does not respond, so that consumers can commit
-        offsets during a short outage.
+        A record's epoch is the high bits of its ledger's id, and those bits only grow. So no record has a higher epoch
+        than the id of the cluster's next ledger, which this method reads from the metadata store.
+
+        Gives up if the store does not respond, so that consumers can commit offsets during a short outage.
         """
-        first_read_after_call = self._reads_started + 1  # one that is in flight already may return an older value
+        # Concurrent callers share a read, but only one that starts after their call. An earlier read may be outdated.
+        first_read_after_call = self._reads_started + 1
         with suppress(MetadataError, TimeoutError):
             async with asyncio.timeout(CATCH_UP_SECONDS), self._reading:
                 if self._reads_done >= first_read_after_call:
@@ -151,12 +178,8 @@ class LeaderEpoch:
         async def advance(rows: Rows) -> Rows:
             """Return the epochs to store in place of `rows`."""
             stored = self._observe(rows)
-            was_restored = stored.latest < highest_seen  # nothing else lowers the stored counter
-            latest = next_epoch(highest_seen) if was_restored else stored.latest
-            latest = max(latest, first_assignment_epoch(self.value))
-            has_jumped = latest != stored.latest
-            floor = latest if has_jumped else stored.floor  # a new floor makes every consumer validate its position
-            return {"epoch": self.value, "assignment": latest, "floor": floor}
+            assignment = _past_known_epochs(stored, highest_seen=highest_seen, record_epoch=self.value)
+            return {"epoch": self.value, "assignment": assignment.latest, "floor": assignment.floor}
 
         await self._advance_to_next_ledger()
         updated = await self._record.update(advance)

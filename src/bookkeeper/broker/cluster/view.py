@@ -137,7 +137,7 @@ class Cluster:
     def stores_batches(self, topic: Topic) -> bool:
         """Return whether to store a topic's record batches as the producers sent them.
 
-        Java's DistributedLog cannot read those. It needs ZooKeeper, so they are off by default there.
+        Java's DistributedLog cannot read such batches. It runs only on ZooKeeper, so there the default is False.
         """
         configured = topic.configs.get(STORE_BATCHES)
         if configured:
@@ -182,7 +182,7 @@ class Cluster:
             if self._refreshes_done >= first_refresh_after_call:
                 return  # another caller has made that refresh while this one waited for the lock
             self._refreshes_started += 1
-            self._just_created.clear()  # this refresh reads them from the store, where they are ready by now
+            self._just_created.clear()  # those topics are ready in the store by now, so this refresh reads them as such
             snapshot = await self._read_snapshot()
             self._refreshes_done = self._refreshes_started
             self._apply(snapshot)
@@ -214,16 +214,19 @@ class Cluster:
         """Return the topics together with the assignment epoch that belongs to their leaders, and the brokers.
 
         If topics were paired with the epoch of another moment, one leader epoch could be announced with two leaders.
-        But these are separate records, which each round reads concurrently. So each round verifies the result of the
-        previous one, starting with the cached values.
+        But these are separate records, which a round reads concurrently. So `topics` and `epoch` are only a candidate,
+        at first from the cache, and the next round must confirm two things:
 
-        The previous round's topics are accepted if they were current at some moment since this call, and the epoch was
-        the same before and after that moment. The brokers are then read after that moment too, so they include every
-        leader that still runs.
+        1. The epoch is still the same.
+        2. The topics were current at some moment of this call. Either they are still the same, or they are *recent*:
+           this call has read them between two reads of that epoch.
+
+        Otherwise that round's result is the next candidate. The brokers come from the confirming round, so they are
+        newer than the topics, and include every leader that still runs.
         """
         topics = self.catalog.topic_list.cached
         epoch = self.leader_epoch.stored
-        topics_are_recent = False  # whether `topics` was read in this call, and after `epoch`
+        topics_are_recent = False
         for _ in range(MAX_ATTEMPTS):
             latest = await self._read_round(with_factors=self._has_new_topic(topics))
             epoch_is_unchanged = latest.assignment_epoch == epoch
@@ -233,6 +236,8 @@ class Cluster:
                 return _Snapshot(topics, epoch, latest.brokers)
             topics = latest.topics
             epoch = latest.assignment_epoch
+            # A changed epoch was read concurrently with these topics, so their order is unknown. An unchanged one was
+            # already read before this round.
             topics_are_recent = epoch_is_unchanged
         raise KafkaError(Code.LEADER_NOT_AVAILABLE, "the leaders keep changing")
 
@@ -242,7 +247,7 @@ class Cluster:
         `with_factors` also reloads the replication factors. A new topic needs that, because their watch may lag.
         """
         epoch_and_brokers = both(self.leader_epoch.read_assignment(), read_brokers(self._namespace, self.brokers))
-        if with_factors:
+        if with_factors:  # `overlapped` runs both at once, and returns only the second one's result
             epoch_and_brokers = overlapped(self.refresh_factors(), epoch_and_brokers)
         topics, (epoch, brokers) = await both(self.catalog.stored(), epoch_and_brokers)
         return _Snapshot(topics, epoch, brokers)
@@ -254,7 +259,10 @@ class Cluster:
         return any(topic.id not in self.names for topic in topics.values())
 
     def _with_created_ready(self, topics: Mapping[str, Topic]) -> Mapping[str, Topic]:
-        """Mark the topics that this broker has just created as ready. `topics` may have been read before they were."""
+        """Return `topics`, with those in `_just_created` marked as ready.
+
+        Their creation is complete, but `topics` may have been read while it was still in progress.
+        """
         ready = {}
         for topic_id in self._just_created:
             name = self.names.get(topic_id, "")
@@ -269,7 +277,10 @@ class Cluster:
     # --- waiting for changes ---
 
     def notify(self) -> None:
-        """Report a change of this view to `on_change`, and wake the callers of `until`."""
+        """Report a change of this view to `on_change`, and wake the callers of `until`.
+
+        The change may be that this broker is registered again, in which case this first clears `lost_at`.
+        """
         if self.active:
             self.lost_at = None
         self._on_change()
@@ -309,14 +320,15 @@ class Cluster:
     async def await_created(self, created: Sequence[Topic]) -> None:
         """Like `await_leaders`, for topics that this broker has just created.
 
-        If the view has their leaders already, this marks them as ready without reading the store.
+        If the view has their leaders already, this marks the topics as ready without reading the store.
         """
         if not created:
             return
         if not all(map(self._knows_leaders_of, created)):
             await self.await_leaders([topic.name for topic in created])
             return
-        # A refresh that is in flight may have read them before they were ready, and must not undo this.
+        # A refresh that is in flight may have read the topics before they were ready. `_just_created` makes it mark
+        # them as ready too.
         self._just_created.update(topic.id for topic in created)
         self.topics = self._with_created_ready(self.topics)
         self.notify()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from io import BytesIO
 from typing import Any
 
@@ -29,6 +29,9 @@ from ...topics.admission import Admission, Clock, Fault, Violation
 from ..errors import Code, KafkaError
 from . import lz4_frames
 from .produced import ProducedBatch
+
+STEP_BYTES = 1 << 20
+"""So many bytes of records are validated at once, which takes about half a millisecond if each has 100."""
 
 _COMMIT_MARKER = bytes.fromhex("20 00 00 00 08 00000001 0c 000000000000 00")
 """A control record: its length, attributes and two deltas; the key "commit"; a value of zeros; no headers."""
@@ -87,28 +90,16 @@ def check_batch(
     rules. `agreed_time` returns the earliest and latest value of the current time on which the cluster's machines
     agree, or None if that is unknown.
     """
+    if not batch.has_valid_records:
+        unpack_batch(batch, admission, decompressor)
+        try:
+            batch.summary = transcode.validate(batch.records, batch.start, batch.record_count, batch.base_time)
+        except ValueError as error:
+            raise _malformed(error) from None
+        batch.has_valid_records = True
     data = batch.data
-    if not kafka_header.is_one_batch(data):
-        raise _framing_error(data)
-    violation = admission.check_size(len(data))  # before any work that grows with it
-    if violation:
-        raise _refusal(violation)
-    if not kafka_header.has_valid_checksum(data):
-        raise KafkaError(Code.CORRUPT_MESSAGE, "the checksum of the batch is wrong")
-    is_control_batch = batch.attributes & CONTROL  # only brokers write those
-    if is_control_batch or not batch.has_valid_numbers():
-        raise KafkaError(Code.INVALID_RECORD, "the header of the batch is invalid")
-
     codec = batch.codec
-    if codec:
-        batch.records = decompressor.decompress(codec, memoryview(data)[HEADER_SIZE:])
-        batch.start = 0
-        batch.size += len(batch.records)
-    try:
-        summary = transcode.validate(batch.records, batch.start, batch.record_count, batch.base_time)
-    except ValueError as error:
-        raise KafkaError(Code.INVALID_RECORD, f"the batch has a malformed record: {error}") from None
-    batch.summary = summary
+    summary = batch.summary
 
     uses_append_time = admission.replaces_times
     time_range = None if uses_append_time else (summary.min_time, summary.max_time)
@@ -128,6 +119,48 @@ def check_batch(
         _rewrite(batch, data[HEADER_SIZE:])
 
 
+def unpack_batch(batch: ProducedBatch, admission: Admission, decompressor: Decompressor) -> None:
+    """Check a batch's size, checksum and header, and decompress its records. Raises `KafkaError`."""
+    data = batch.data
+    if not kafka_header.is_one_batch(data):
+        raise _framing_error(data)
+    violation = admission.check_size(len(data))  # before any work that grows with it
+    if violation:
+        raise _refusal(violation)
+    if not kafka_header.has_valid_checksum(data):
+        raise KafkaError(Code.CORRUPT_MESSAGE, "the checksum of the batch is wrong")
+    is_control_batch = batch.attributes & CONTROL  # only brokers write those
+    if is_control_batch or not batch.has_valid_numbers():
+        raise KafkaError(Code.INVALID_RECORD, "the header of the batch is invalid")
+
+    if batch.codec:
+        batch.records = decompressor.decompress(batch.codec, memoryview(data)[HEADER_SIZE:])
+        batch.start = 0
+        batch.size += len(batch.records)
+
+
+def validate_in_steps(batch: ProducedBatch) -> Iterator[None]:
+    """Validate an unpacked batch's records ahead of `check_batch`. Raises `KafkaError`.
+
+    If they are many, this yields before each step.
+    """
+    try:
+        validator = transcode.Validator(batch.records, batch.start, batch.record_count, batch.base_time)
+        is_large = len(batch.records) > STEP_BYTES
+        if is_large:
+            yield  # decompressing them was a step too
+        while validator.advance(STEP_BYTES):
+            yield
+    except ValueError as error:
+        raise _malformed(error) from None
+    batch.summary = validator.summary
+    batch.has_valid_records = True
+
+
+def _malformed(error: ValueError) -> KafkaError:
+    return KafkaError(Code.INVALID_RECORD, f"the batch has a malformed record: {error}")
+
+
 def is_portable(codec: int, batch: bytes | memoryview) -> bool:
     """Return whether every client that knows a batch's codec can decompress it."""
     return codec != LZ4 or lz4_frames.is_portable(memoryview(batch)[HEADER_SIZE:])
@@ -142,9 +175,9 @@ def _framing_error(data: bytes) -> KafkaError:
 def _raise_if_confirmed(violation: Violation, admission: Admission, batch: BatchSummary, agreed: Clock | None) -> None:
     """Raise the error for a violation of a topic's rules, unless only this broker's clock has caused it.
 
-    A timestamp is checked again, against the time on which the cluster's machines have `agreed`. This broker's own
-    clock may be wrong, and producers drop a refused batch. While that time is unknown, they get an error on which they
-    retry.
+    This broker's clock may be wrong, and producers drop a refused batch. So a timestamp is checked again, against the
+    time on which the cluster's machines have `agreed`. While the agreed time is unknown, producers get an error on
+    which they retry.
     """
     if violation.fault is not Fault.TIMESTAMP:
         raise _refusal(violation)
@@ -188,7 +221,7 @@ def _rewrite(batch: ProducedBatch, records: bytes) -> None:
         batch.sequence,
         batch.record_count,
     )
-    batch.data = kafka_header.assemble(fields, records, offset=0, epoch=0)
+    batch.data = kafka_header.assemble(fields, records, offset=0, epoch=0)  # neither is known until it is appended
     if not batch.codec:
         batch.records = batch.data  # so that the original can be freed
 
@@ -211,7 +244,8 @@ def build_batch(
         if len(compressed) < records.size:
             fields = fields._replace(attributes=attributes | codec)
             return kafka_header.assemble(fields, compressed, offset=offset, epoch=epoch)
-    buffer = BytesIO(records.out.getvalue())  # as their only owner, it changes the bytes in place
+    # Nothing else refers to the result of `getvalue`, so `BytesIO` writes the header into it without another copy.
+    buffer = BytesIO(records.out.getvalue())
     return kafka_header.fill_in_header(buffer, fields, offset=offset, epoch=epoch)
 
 

@@ -21,14 +21,7 @@ async def delete_records(partition: Partition, requested: int) -> int:
     """Delete the records before an offset, but none of an open transaction. Return the new log start offset."""
     if partition.topic.compacted:
         raise KafkaError(Code.POLICY_VIOLATION, "records cannot be deleted from a compacted topic")
-    end = await high_watermark(partition)
-    if requested == HIGH_WATERMARK:
-        requested = end
-    if not 0 <= requested <= end:
-        raise KafkaError(Code.OFFSET_OUT_OF_RANGE)
-    await partition.stable.update()  # so that transactions that ended before this request count as ended
-    offset = min(requested, partition.stable.offset)
-
+    offset = await _deletion_end(partition, requested)
     partition_log = partition.log
     truncation = partition_log.stream.truncation()
     await partition_log.refresh()
@@ -39,14 +32,30 @@ async def delete_records(partition: Partition, requested: int) -> int:
         new_start = max(offset, partition_log.start)  # retention may have advanced it meanwhile
         position = await partition_log.position_at(new_start)
         await _check_subscribers(partition_log, position)
-        await truncation.truncate(position, offset=new_start, frees=True)  # `frees` announces the next step
+        # `frees` says that the segments are deleted next, so that one receipt covers both steps.
+        await truncation.truncate(position, offset=new_start, frees=True)
 
-    # Then delete the hidden segments. A repeated request does so too, because its first attempt may have ended here.
+    # Then delete the hidden segments. This also runs if the log already started at `offset`: the request may be a
+    # retry, whose first attempt ended between the two steps.
     if offset >= partition_log.start:
         await truncation.free()
         await partition_log.refresh()
         _log_space_in_use(partition_log)
     return partition_log.start
+
+
+async def _deletion_end(partition: Partition, requested: int) -> int:
+    """Return the offset before which to delete: the requested one, or the last stable offset if that is lower.
+
+    Raises `KafkaError` if the requested offset is negative or past the end, apart from `HIGH_WATERMARK`.
+    """
+    end = await high_watermark(partition)
+    if requested == HIGH_WATERMARK:
+        requested = end
+    if not 0 <= requested <= end:
+        raise KafkaError(Code.OFFSET_OUT_OF_RANGE)
+    await partition.stable.update()  # so that transactions that ended before this request count as ended
+    return min(requested, partition.stable.offset)
 
 
 async def _complete_segment_with(partition: Partition, offset: int) -> None:

@@ -92,9 +92,10 @@ class RecordedLedgers:
         return ledger
 
     async def _create_with_id(self, ledger_id: int) -> LedgerWriter | None:
-        """Like `create`, but return None if this id is taken."""
+        """Like `create`, but return None if this id is taken, by another intent or by an existing ledger."""
+        creator_id = self._ledgers.mark  # `create_marked` stores it in the ledger's metadata too
         try:
-            await create_new(self._tree, self._path(ledger_id), self._encode_intent(self._ledgers.mark))
+            await create_new(self._tree, self._path(ledger_id), self._encode_intent(creator_id))
         except RecordExists:
             return None
         try:
@@ -119,8 +120,9 @@ class RecordedLedgers:
         await self._ledgers.close(ledger)
 
     async def delete(self, ledger_id: int, check: LedgerCheck = is_unused) -> None:
-        """Delete an unused ledger if it exists and passes `check`, and then its intent."""
-        if await self._ledgers.delete(ledger_id, check):
+        """Delete an unused ledger if it exists, and then its intent. Both stay if `check` rejects the ledger."""
+        is_gone = await self._ledgers.delete(ledger_id, check)
+        if is_gone:
             await self._forget(ledger_id)
 
     def link(self, ledger_id: int) -> Operation:

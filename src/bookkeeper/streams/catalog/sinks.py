@@ -87,12 +87,15 @@ async def note_confirmed(tree: RecordTree, path: str, run: str) -> None:
     await transact(tree, store)
 
 
-def fits_one_publish(limits: TransactionLimits, namespace: str, run_path: str, stream_names: list[str]) -> bool:
+def fits_one_publish(
+    limits: TransactionLimits, namespace: str, run_path: str, stream_names: list[str], *, marker_bytes: int
+) -> bool:
     """Return whether one transaction can certainly publish some segments. `stream_names` has the stream of each.
 
-    This measures dummy operations that are at least as large as the real ones.
+    This measures dummy operations that are at least as large as the real ones. `marker_bytes` is the size of the
+    sink's marker, which also lists the streams of the publish's other parts.
     """
-    longest_name = max(stream_names, key=len)
+    longest_name = max(stream_names, key=lambda name: len(name.encode()))
     longest_path = LogPaths(namespace, longest_name).segment(completed_name(0))
     per_segment: list[Operation] = [
         Create(longest_path, bytes(SEGMENT_BYTES)),  # the segment's record
@@ -101,11 +104,13 @@ def fits_one_publish(limits: TransactionLimits, namespace: str, run_path: str, s
     per_stream: list[Operation] = [
         Write(longest_path, bytes(COUNTER_BYTES)),  # the highest segment number
         Write(longest_path, bytes(COUNTER_BYTES)),  # the highest transaction id
-        Write(longest_path, bytes(MARKER_BYTES)),  # room for the sink's marker
     ]
     segment_count = len(stream_names)
     stream_count = len(set(stream_names))
-    return limits.fits(per_segment * segment_count + per_stream * stream_count)
+    # The marker is written once. Each stream adds `MARKER_BYTES` of room for it to grow, and this write has the first.
+    marker = Write(longest_path, bytes(marker_bytes + MARKER_BYTES))
+    further_room = [Write(longest_path, bytes(MARKER_BYTES))] * (stream_count - 1)
+    return limits.fits([*per_segment * segment_count, *per_stream * stream_count, marker, *further_room])
 
 
 async def delete_sink(tree: RecordTree, namespace: str, sink: str, expected: Version) -> None:
@@ -147,9 +152,9 @@ async def delete_sink_if_unused(tree: RecordTree, namespace: str, sink: str) -> 
         if not await _are_targets_gone(tx, namespace, marker):
             return None
         if marker.state is State.PUBLISHING:
-            # A publish of several transactions is unfinished, and without its streams always will be. Clean-up spares
-            # the runs that such a marker names, so erase only the marker. A later call deletes the sink, once
-            # clean-up has deleted its runs.
+            # A publish of several transactions is unfinished, and can never finish because its streams are gone. The
+            # sink cannot be deleted while it has runs, and clean-up spares the runs that this marker names. So erase
+            # only the marker. Clean-up then deletes the runs, and a later call deletes the sink.
             tx.put(path, b"")
             return marker
         was_deleted = await _delete_unless_it_has_runs(tx, path)
@@ -161,7 +166,8 @@ async def delete_sink_if_unused(tree: RecordTree, namespace: str, sink: str) -> 
 async def _are_targets_gone(tx: TreeTransaction, namespace: str, marker: Marker) -> bool:
     """Return whether all streams that a sink has published to are gone. The commit then fails if one is created.
 
-    Return False if the marker does not list them, as those of earlier releases do not.
+    A target is the name of a stream, or of a directory of streams. Return False if the targets are unknown: an earlier
+    release wrote the marker, or they were too many to list.
     """
     if not marker.targets:
         return False

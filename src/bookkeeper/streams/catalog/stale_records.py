@@ -25,6 +25,7 @@ from .naming import is_reserved, stream_name
 from .paths import LogPaths
 from .records import child_names, child_paths, delete_each, delete_paths
 from .streams import read_subtree
+from .subscribers import decode_position
 
 FIRST_POSITION = DLSN(1, 0, 0)
 """The position of a stream's first record."""
@@ -56,13 +57,15 @@ async def drop_name(tree: RecordTree, paths: LogPaths) -> None:
 async def drop_unused_names(tree: RecordTree, namespace: str) -> list[str]:
     """Delete all directories without a stream below them. Return the names that were found to have a stream's root.
 
-    This walks the namespace one level at a time. A directory is in use if anything but directories is below it.
+    This walks the namespace one level at a time, and then deletes the directories that it has not found in use. One is
+    in use if a reserved record, such as a stream's root, or another application's record is anywhere below it.
     """
     directories: dict[str, Node] = {}  # parents first
     used_paths: set[str] = set()
     names_with_root = []
     level = [namespace]
     while level:
+        # List this level. A reserved child keeps its ancestors, and the other children may be directories.
         listings = await gather_bounded(partial(child_names, tree), level, AT_ONCE)
         children = []
         for path, names in zip(level, listings, strict=True):
@@ -73,6 +76,7 @@ async def drop_unused_names(tree: RecordTree, namespace: str) -> list[str]:
             if layout.STREAM_ROOT in names:
                 names_with_root.append(path.removeprefix(f"{namespace}/"))
 
+        # Descend into those that are directories. The rest are another application's, and keep their ancestors too.
         own_directories = await _own_directories(tree, namespace, children)
         foreign_paths = set(children).difference(own_directories)  # neither entered nor deleted
         for path in foreign_paths:
@@ -142,11 +146,12 @@ def _has_subscriber_at_start(paths: LogPaths, records: Mapping[str, Node]) -> bo
     """Return whether the records below a stream's root have a subscriber whose position is at the stream's start.
 
     An application may have registered such a subscriber for a stream that it is about to create, so it must be kept.
+    An unreadable position counts as the start, as it does for the subscriber's reader.
     """
     for path, node in records.items():
         is_subscriber = parent_of(path) == paths.subscribers
-        has_position = is_subscriber and bool(node.data)
-        if has_position and DLSN.parse(node.data.decode("latin-1")) <= FIRST_POSITION:
+        position = decode_position(node) if is_subscriber else None
+        if position is not None and position <= FIRST_POSITION:
             return True
     return False
 

@@ -76,7 +76,7 @@ class Management(StreamsBase):
         if row_type is not None:
             await self.context.settings(name).change_schema(row_type, require_columns)
         may_reuse_name = records.retired  # an earlier stream with segments may have had this name
-        is_surely_new = not exist_ok
+        is_surely_new = not exist_ok  # with `exist_ok`, `records` may be those of a stream that existed before
         if may_reuse_name and is_surely_new:
             await self._store_creation_receipt(records)
 
@@ -118,11 +118,16 @@ class Management(StreamsBase):
                 name, incarnation=None, lock_timeout=lock_timeout, ignore_topic=ignore_topic, files=files
             )
         except StreamNotFoundError:
-            # An interrupted call may have deleted the stream, but not yet its ledgers.
-            receipts = self.context.receipts(StreamPolicy())  # they also track the ledgers of deleted streams
-            await receipts.delete_released()
+            await self._finish_interrupted_deletions()
             if not missing_ok:
                 raise
+
+    async def _finish_interrupted_deletions(self) -> None:
+        """Delete the ledgers that are left because a call of `delete` was interrupted after removing their stream."""
+        # The records that track such ledgers are kept among those of receipts. No receipt is stored here, so the
+        # policy, which sets the replication of new ones, does not matter.
+        receipts = self.context.receipts(StreamPolicy())
+        await receipts.delete_released()
 
     async def _delete(
         self,
@@ -174,8 +179,8 @@ class Management(StreamsBase):
             await follow_rename(context, source, target)  # the sinks that publish to it must also list its new name
 
         if not ignore_topic:
-            await self._guards.check_removal(old)
-            await self._guards.check_name(new)
+            await self._guards.check_removal(old)  # raises for a topic's partition
+            await self._guards.check_name(new)  # raises for a topic's name
         await rename_stream(self.context, old, new, lock_timeout, prepare)
 
     async def info(self, name: str) -> StreamInfo:
@@ -196,11 +201,13 @@ class Management(StreamsBase):
         return self.context.federation.names(f"{prefix}/" if prefix else "")
 
     async def watch(self) -> AsyncGenerator[frozenset[str], None]:
-        """Yield the set of top-level stream names, now and after each change."""
+        """Yield the set of top-level stream names, now and after each change. Raises `Unsupported` if federated."""
+        # This changes nothing, but needs the same check as a change: it refuses a federated namespace, whose streams
+        # are in several directories. The watch below covers only one.
         self.context.check_writable()
         previous: frozenset[str] | None = None
         async with aclosing(watch_names(self.context.tree, self.path)) as changes:
-            async for _ in changes:  # their names include directories, so list the streams instead
+            async for _ in changes:  # the watch's own names include directories that are no streams, so list again
                 names = frozenset([name async for name in self.list()])
                 if names != previous:
                     previous = names
