@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import closing
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager, closing
 from dataclasses import replace
 from typing import Any, TypeVar
 
@@ -16,6 +16,7 @@ from bookkeeper.metadata.cluster_state.tier_record import LocalRetention, is_tie
 from bookkeeper.metadata.cluster_state.tier_reports import BookieReport, bookie_reports
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.protocol import messages as m
+from bookkeeper.protocol import v3
 from tests.simulator.workloads.ledgers.programs import PASSWORD
 from tests.simulator.workloads.simulation import SHORT_TIMEOUTS
 from tests.support.bookie import RawClient
@@ -32,6 +33,9 @@ KEEPING = replace(TUNING, local_seconds=3600.0)
 
 def content(entry_id: int, size: int = 100) -> bytes:
     return (b"%d." % entry_id * size)[:size]
+
+
+CONTENTS = [content(entry_id) for entry_id in range(100)]
 
 
 class Tiered(Scenario):
@@ -140,11 +144,7 @@ class Tiered(Scenario):
         """Send requests to a bookie one after another, and return the responses."""
 
         async def exchange() -> list[Any]:
-            reader = asyncio.StreamReader()
-            network = self.cluster.client_runtime("c").network
-            transport, _ = await network.connect(bookie, 3181, lambda: asyncio.StreamReaderProtocol(reader), timeout=5)
-            with closing(transport):
-                client = RawClient(reader, transport)  # type: ignore[arg-type]
+            async with self._connected(bookie) as (client, _):
                 return [
                     await (client.v2 if isinstance(request, m.BatchReadRequest) else client.v3)(request)
                     for request in requests
@@ -155,6 +155,38 @@ class Tiered(Scenario):
     async def status(self, bookie: str, request: m.Request) -> m.Status:
         (response,) = await self.ask(bookie, request)
         return m.Status(response.status)
+
+    async def serves(self, bookie: str, request: m.Request) -> bool:
+        return await self.status(bookie, request) is m.Status.EOK
+
+    async def first_response(self, bookie: str, requests: list[m.ReadRequest]) -> Any:
+        """Send requests on one connection without waiting, and return the response that arrives first."""
+
+        async def exchange() -> Any:
+            async with self._connected(bookie) as (client, transport):
+                for txn_id, request in enumerate(requests):
+                    transport.write(v3.encode_request(replace(request, txn_id=txn_id, version=m.V3)))
+                return v3.decode_response(await client.body())
+
+        return await self.do(exchange())
+
+    @asynccontextmanager
+    async def _connected(self, bookie: str) -> AsyncIterator[tuple[RawClient, Any]]:
+        reader = asyncio.StreamReader()
+        network = self.cluster.client_runtime("c").network
+        transport, _ = await network.connect(bookie, 3181, lambda: asyncio.StreamReaderProtocol(reader), timeout=5)
+        with closing(transport):
+            yield RawClient(reader, transport), transport
+
+    # --- disks and objects ---
+
+    def has_file(self, bookie: str, path: str) -> bool:
+        return self.cluster.client_runtime(bookie).files.exists(path)
+
+    def corrupt(self, key: str) -> None:
+        """Change an object's first byte."""
+        stored = self.bucket.objects[key]
+        self.bucket.objects[key] = stored._replace(data=bytes([stored.data[0] ^ 1]) + stored.data[1:])
 
     def keys_of(self, ledger_id: int) -> list[str]:
         return sorted(key for key in self.bucket.objects if key.startswith(f"ledgers/{ledger_id:019}/"))

@@ -4,8 +4,8 @@
   covers a bookie whose cookie is gone. It decodes only those ledgers, and marks them while the scan continues.
 - The *check of all ledgers* reads a sample of each ledger (`checker`), and marks it with the bookies that lack entries.
 - The *replicas check* compares every bookie's list of entries with the metadata, and counts the ledgers that have too
-  few copies. It marks nothing, and skips marked and open ledgers, and bookies that return no list. Java's version
-  miscounts (spec §3.8).
+  few copies. It marks nothing, and skips marked, open and tiered ledgers, and bookies that return no list. Java's
+  version miscounts (spec §3.8).
 
 Ledgers are processed in pages, so memory does not grow with their number. Deleted ledgers are skipped, and corrupt
 metadata is logged and skipped. Any other failure ends the scan, and the audit is retried.
@@ -24,13 +24,14 @@ from ..client.client import BookKeeper
 from ..client.reads.replicas import Replicas
 from ..errors import CorruptMetadata, NoSuchLedger, NoSuchLedgerOnMetadataError, ReadError, RequestTimeoutError
 from ..metadata.api import MetadataDriver
+from ..metadata.cluster_state.tier_record import is_tiered
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..metadata.scan import StoredLedger
 from ..runtime.concurrency import AT_ONCE
 from ..types import BookieId
 from .checker import digest_of
 from .fragments import bookies_of, fragments_of
-from .priority import Ranking
+from .priority import TIERED_RANK, Ranking
 from .repair import Repair
 from .restarts import Restarts
 
@@ -52,7 +53,7 @@ class AuditReport:
     marked: int = 0
     """The number of ledgers that the audit marked as under-replicated."""
     bytes: int = 0
-    """The total length of the marked ledgers that are closed."""
+    """The total length of the marked ledgers that are closed and not tiered."""
     lost: set[BookieId] = field(default_factory=set)
     """Bookies for which ledgers were marked."""
     shapes: Counter[tuple[int, int]] = field(default_factory=Counter)
@@ -153,10 +154,11 @@ async def audit_bookies(
         else:
             await driver.underreplication.mark(metadata.ledger_id, missing)
             report.marked += 1
-            report.bytes += metadata.length if metadata.closed else 0
+            report.bytes += metadata.length if metadata.closed and not is_tiered(metadata) else 0
             report.lost.update(missing)
             parts = fragments_of(metadata, metadata.last_ensemble[0] - 1)
-            report.ranking.add(metadata.ledger_id, min(part.fewest_copies(present) for part in parts))
+            copies = TIERED_RANK if is_tiered(metadata) else min(part.fewest_copies(present) for part in parts)
+            report.ranking.add(metadata.ledger_id, copies)
 
     async with aclosing(_affected(driver, present, report)) as groups:
         async for group in groups:
@@ -246,7 +248,8 @@ async def check_replicas(driver: MetadataDriver, client: BookKeeper) -> Replicas
 
     async def visit(metadata: LedgerMetadata) -> None:
         ledger_id = metadata.ledger_id
-        if metadata.closed and metadata.last_entry_id >= 0 and await driver.underreplication.info(ledger_id) is None:
+        needs_copies = metadata.closed and metadata.last_entry_id >= 0 and not is_tiered(metadata)
+        if needs_copies and await driver.underreplication.info(ledger_id) is None:
             report.count(metadata, await _fewest_copies(metadata, client))
 
     await _visit_all(driver, AT_ONCE, visit)

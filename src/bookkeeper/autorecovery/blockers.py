@@ -7,6 +7,7 @@ from itertools import islice
 
 from ..errors import NoSuchLedger, ReadError
 from ..metadata.api import MetadataDriver
+from ..metadata.cluster_state.tier_record import is_tiered
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..types import BookieId
 from .checker import Damage
@@ -70,6 +71,8 @@ class Blockers:
         return ""
 
     async def _unreadable(self, record: LedgerMetadata) -> str:
+        if is_tiered(record):
+            return ""  # its repair reads nothing
         for damage in self._damages(record):
             rest = damage.fragment.part(self._probed.get(record.ledger_id, 0), damage.fragment.last)
             if entry_ids := [*islice(rest.holds(min(damage.bad)), PROBED_ENTRIES)]:

@@ -8,6 +8,7 @@ from ..client.context import ClientContext
 from ..errors import CorruptMetadata, MetadataError, NoSuchBookie
 from ..metadata.api import MetadataDriver, Mode
 from ..metadata.cluster_state.bookie_records import BookieRecords
+from ..metadata.cluster_state.tier_reports import TIERING
 from ..types import BookieId
 
 log = logging.getLogger(__name__)
@@ -31,6 +32,7 @@ class BookieCache:
         self._read_only: frozenset[BookieId] = frozenset()
         self._java: dict[BookieId, bool] = {}
         self._refilling: dict[BookieId, bool] = {}
+        self._tiering: dict[BookieId, bool] = {}
 
     async def writable(self) -> frozenset[BookieId]:
         """Return the writable bookies. Raises `MetadataError`."""
@@ -52,6 +54,16 @@ class BookieCache:
                 return True
             self._java[bookie] = "ledgerStorage" not in properties
         return self._java[bookie]
+
+    async def supports_tiering(self, bookie: BookieId) -> bool:
+        """Whether the bookie is registered, and can serve a ledger from the bucket. Raises `MetadataError`."""
+        await self._refresh()
+        if (supports := self._tiering.get(bookie)) is None:
+            try:
+                supports = self._tiering[bookie] = TIERING in (await self._driver.discovery.info(bookie)).properties
+            except (NoSuchBookie, CorruptMetadata):
+                return False
+        return supports
 
     async def is_refilling(self, bookie: BookieId) -> bool:
         """Whether the bookie was emptied, and still needs its free space for its own data. Raises `MetadataError`."""
@@ -77,3 +89,4 @@ class BookieCache:
         self._writable = (await self._driver.discovery.list(Mode.WRITABLE)).value
         self._read_only = (await self._driver.discovery.list(Mode.READ_ONLY)).value
         self._seen_at, self._java, self._refilling = now, {}, {}
+        self._tiering = {}

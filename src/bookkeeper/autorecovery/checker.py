@@ -4,6 +4,8 @@
 - From every other bookie, the first and last entry of each fragment are read, plus a percentage of those between.
   Unlike in Java, a copy counts only if its digest and ids are right (`client.reads.replicas`).
 - A ledger that is not closed is checked only up to its last add confirmed.
+- Of a tiered ledger nothing is read. Any other ledger with an upload is read from the bucket if a bookie lacks it, so
+  its bookies must also list the entries.
 """
 
 from __future__ import annotations
@@ -15,11 +17,13 @@ from itertools import islice
 
 from ..client.context import ClientContext
 from ..client.reads.replicas import Copy, Replicas, Reply
+from ..metadata.cluster_state.tier_record import tier_record
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..protocol.digest import Digest, digest_for
 from ..runtime import Runtime
 from ..types import BookieId, DigestType
 from .fragments import Fragment, fragments_of
+from .gaps import GapFinder
 
 READS_AT_ONCE = 512
 """The most reads in flight to one bookie, unless `inFlightReadEntryNumInLedgerChecker` is lower."""
@@ -60,23 +64,32 @@ class LedgerChecker:
         Reads each bookie's first and last entry of a fragment, and `percentage` percent of those between.
         """
         replicas = Replicas(self._context, metadata, digest_of(metadata))
+        lists = None if tier_record(metadata) is None else GapFinder(replicas)
         found = []
         for fragment in fragments_of(metadata, last_confirmed):
-            damage = await self._damage(replicas, fragment, available, percentage)
+            damage = await self._damage(replicas, lists, fragment, available, percentage)
             if damage.bad:
                 found.append(damage)
         return found
 
     async def _damage(
-        self, replicas: Replicas, fragment: Fragment, available: Collection[BookieId], percentage: int
+        self,
+        replicas: Replicas,
+        lists: GapFinder | None,
+        fragment: Fragment,
+        available: Collection[BookieId],
+        percentage: int,
     ) -> Damage:
         gone = fragment.gone(available)
-        others = [index for index in range(len(fragment.ensemble)) if index not in gone]
+        others = [] if fragment.is_tiered else [index for index in range(len(fragment.ensemble)) if index not in gone]
+        unlisted = [] if lists is None else [index for index in others if await lists.omits_an_end(fragment, index)]
+        others = [index for index in others if index not in unlisted]
         replies = await asyncio.gather(*(self._first_bad(replicas, fragment, index, percentage) for index in others))
         failed = {index: reply for index, reply in zip(others, replies, strict=True) if reply is not None}
         silent = gone.union(index for index, (_, reply) in failed.items() if reply.transient)
         reads = tuple((index, entry_id) for index, (entry_id, _) in failed.items())
-        return Damage(fragment, gone.union(failed), frozenset(fragment.ensemble[index] for index in silent), reads)
+        bad = gone.union(failed, unlisted)
+        return Damage(fragment, bad, frozenset(fragment.ensemble[index] for index in silent), reads)
 
     async def _first_bad(
         self, replicas: Replicas, fragment: Fragment, index: int, percentage: int

@@ -16,6 +16,7 @@ from ..errors import BKError, DataUnknownError
 from ..metadata.api import MetadataDriver
 from ..metadata.cluster_state.bookie_records import BookieRecords
 from ..metadata.cluster_state.lost_entries import lost_entries
+from ..metadata.cluster_state.tier_record import tier_record
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..types import BookieId
 from .checker import digest_of
@@ -152,6 +153,13 @@ def _unreadable(metadata: LedgerMetadata, entry_id: int, bad: Sequence[Witness])
             False,
             f"entry {entry_id} is larger than this client's frame limit",
             "raise nettyMaxFrameSizeBytes to the writer's value",
+        )
+    if tier_record(metadata) is not None:
+        causes = "; ".join(f"{each.bookie}: {each.detail}" for each in bad)
+        return Verdict(
+            False,
+            f"entry {entry_id} was uploaded, but none of its bookies returns it from the bucket ({causes})",
+            f"see `bookkeeper tier status`, and start these bookies; if the upload is damaged, {search}",
         )
     silent = [each.bookie for each in bad if each.status is CopyStatus.UNREACHABLE]
     if silent:

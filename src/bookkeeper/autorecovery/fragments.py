@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 
 from ..metadata.cluster_state.lost_entries import first_surviving, lost_entries
+from ..metadata.cluster_state.tier_record import is_tiered
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..protocol.availability import Availability
 from ..runtime.api import Random
@@ -35,6 +36,8 @@ class Fragment:
     """Whether nothing is added to it any more."""
     lost: Availability | None = field(default=None, compare=False)
     """The entries whose loss an operator has accepted. No bookie must have them."""
+    is_tiered: bool = field(default=False, compare=False)
+    """Whether the bucket holds the entries, so that the ensemble only says where clients read them."""
 
     def needs(self, index: int, entry_id: int) -> bool:
         """Whether the bookie at an index of the ensemble must have the entry."""
@@ -62,6 +65,8 @@ class Fragment:
     def fewest_copies(self, available: Collection[BookieId]) -> int:
         """Return the lowest number of available bookies in any write set that holds, or may yet hold, an entry."""
         size, quorum = self.quorums.ensemble_size, self.quorums.write_quorum
+        if self.is_tiered:
+            return quorum  # no entry depends on a bookie
         entries = range(self.first, self.last + 1 if self.settled else self.first + size)
         present = [bookie in available for bookie in self.ensemble] * 2
         starts = (entry % size for entry in first_surviving(entries, size, self.lost))
@@ -109,6 +114,7 @@ def fragments_of(metadata: LedgerMetadata, last_confirmed: int) -> list[Fragment
     """Return all fragments of a ledger in order. Unless it is closed, the last one ends at `last_confirmed`."""
     keys, lost = [*metadata.ensembles], lost_entries(metadata)
     end = metadata.last_entry_id if metadata.closed else last_confirmed
+    tiered = is_tiered(metadata)
     return [
         Fragment(
             metadata.ledger_id,
@@ -118,6 +124,7 @@ def fragments_of(metadata: LedgerMetadata, last_confirmed: int) -> list[Fragment
             metadata.quorums,
             _settled(metadata, first, last_confirmed),
             lost,
+            tiered,
         )
         for position, first in enumerate(keys)
     ]

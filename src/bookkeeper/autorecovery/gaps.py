@@ -2,7 +2,7 @@
 
 A writer without a spare bookie continues on its ack quorum, which leaves gaps in the middle of a fragment where the
 checker's sample does not look. The bookie's list of entries shows them. A bookie that returns no list is asked for
-every entry instead.
+every entry instead, unless the ledger has an upload: the bookie would serve the entries that it lacks from there.
 
 Filling a gap needs no fence. It changes no metadata, and it gives a bookie only entries that the writer addressed to
 it. That also holds after the last add confirmed: the writer receives no acknowledgement of the copy, and to a recovery
@@ -18,7 +18,8 @@ from dataclasses import replace
 from itertools import islice
 
 from ..client.reads.replicas import Copy, Replicas
-from ..errors import from_code
+from ..errors import TooManyRequestsError, from_code
+from ..metadata.cluster_state.tier_record import tier_record
 from ..protocol.availability import Availability
 from ..types import BookieId
 from .fragments import Fragment
@@ -76,9 +77,16 @@ class GapFinder:
         """
         bookie = fragment.ensemble[index]
         listed = None if verify else await self._list(bookie)
+        has_upload = tier_record(self._replicas.metadata) is not None
+        if has_upload and not verify and listed is None:
+            raise TooManyRequestsError("the bookie does not list its entries", bookie=bookie)
+        also_listed = self._lists.get(bookie) if has_upload and verify else None
         expected = fragment.holds(index)
         while window := [*islice(expected, WINDOW)]:
-            if found := await self._unreadable(bookie, window) if listed is None else listed.missing(window):
+            found = await self._unreadable(bookie, window) if listed is None else listed.missing(window)
+            if also_listed is not None:
+                found = sorted({*found, *also_listed.missing(window)})
+            if found:
                 yield found
             await asyncio.sleep(0)
 
@@ -102,6 +110,12 @@ class GapFinder:
             return False
         async with aclosing(self.missing(fragment, index, verify=False)) as groups:
             return await anext(groups, None) is None
+
+    async def omits_an_end(self, fragment: Fragment, index: int) -> bool:
+        """Whether the bookie at an ensemble index returns a list that lacks its first or its last entry."""
+        ends = fragment.ends(index)
+        listed = None if ends is None else await self._list(fragment.ensemble[index])
+        return ends is not None and listed is not None and bool(listed.missing(ends))
 
     async def any_damaged(self, bookie: BookieId, entry_ids: Collection[int]) -> bool:
         """Whether a bookie lists one of these entries, but has no intact copy. Raises `BKError` if unreachable."""

@@ -11,6 +11,9 @@ marked as under-replicated.
 5. *Confirm:* verify again, because the target may have lost entries between 3 and 4. From 4 on it refills itself.
 6. *Unmark* and release. After a crash, whoever takes the mark does 5 and 6.
 
+A tiered ledger skips steps 2, 3 and 5, because any bookie that supports tiering serves it from the bucket. Step 4 then
+requires that it is still tiered.
+
 A Java bookie removes a dropped copy from its index only after its next checkpoint, together with any entries that it
 has received since. Step 5 waits for that checkpoint.
 """
@@ -19,13 +22,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 
 from ..client.context import ClientContext
 from ..client.reads.replicas import Replicas
 from ..errors import BKError, BookKeeperError, ServiceUnavailable, SessionLost, VersionConflict
 from ..metadata.api import LedgerLock
+from ..metadata.cluster_state.tier_record import is_tiered
 from ..metadata.ledger_metadata import LedgerMetadata, same_ledger
 from ..types import BookieId
 from .bookie_cache import BookieCache
@@ -48,7 +52,7 @@ CopyFragment = Callable[[LedgerMetadata, Fragment, Mapping[int, BookieId], Seque
 
 
 class CopyMissingError(BookKeeperError):
-    """A target does not have an entry that it has acknowledged."""
+    """A target does not have an entry that it has acknowledged, or cannot read it from the bucket."""
 
 
 class Mover:
@@ -88,10 +92,18 @@ class Mover:
         `BKError`."""
         for fragment, chosen in changes.items():
             assert fragment.settled
+            if is_tiered(record):
+                await self._require_tiering(chosen.values())
+                continue
             for target in chosen.values():
                 if target not in fragment.ensemble and await self._bookie_cache.is_java(target):
                     self._stable_at = self._context.runtime.now() + self._java_seconds
             await self._copy(record, fragment, chosen, avoided)
+
+    async def _require_tiering(self, targets: Iterable[BookieId]) -> None:
+        for target in targets:
+            if not await self._bookie_cache.supports_tiering(target):
+                raise CopyMissingError(f"{target} is down or cannot read from the bucket; start it, or upgrade it")
 
     async def commit(self, record: LedgerMetadata, changes: Changes) -> LedgerMetadata:
         """Verify the new replicas, update all changed ensembles atomically, and return the new metadata.
@@ -124,6 +136,8 @@ class Mover:
         return True
 
     async def _verify(self, record: LedgerMetadata, changes: Changes) -> None:
+        if is_tiered(record):
+            return
         finder = GapFinder(Replicas(self._context, record, digest_of(record)))
         for fragment, chosen in changes.items():
             for index, target in chosen.items():
@@ -143,6 +157,8 @@ class Mover:
                 raise SupersededError(f"ledger {record.ledger_id} was deleted and created again while it was copied")
             if all(is_moved(changed, fragment, chosen) for fragment, chosen in changes.items()):
                 return changed
+            if is_tiered(record) and not is_tiered(changed):
+                raise SupersededError(f"ledger {record.ledger_id} needs local copies again, and none was made")
             for fragment, chosen in changes.items():
                 changed = moved(changed, fragment, chosen)
             with suppress(VersionConflict):

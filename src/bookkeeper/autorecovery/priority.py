@@ -26,6 +26,9 @@ log = logging.getLogger(__name__)
 MAX_RANKED = 20_000
 """Ledgers in the record. With the longest ids it takes 400 KB, within ZooKeeper's limit."""
 
+TIERED_RANK = 2**31
+"""The number of copies that a tiered ledger counts as. Its repair protects no entry, so it comes last."""
+
 REFRESH_SECONDS = 1.0
 
 PUBLISH_SECONDS = 2.0

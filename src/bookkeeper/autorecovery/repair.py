@@ -4,6 +4,7 @@
   violates the placement policy is moved in the same way. A failed fragment does not stop the others.
 - A target must have room for the copy (`space`). The last copy of an entry may use more of it than others, and only it
   may go to a bookie that is refilling.
+- Of a tiered ledger only the names are replaced, by bookies that support tiering. They need no room.
 - Fragments that can still grow are not moved (see `worker`).
 - Every running member gets the entries that it lacks in place (`fill_gaps`). The mark cannot say which do: it may name
   a bookie's former id, or only one of several.
@@ -21,7 +22,7 @@ from collections.abc import Awaitable, Callable, Collection, Container, Mapping,
 from functools import partial
 
 from ..client.client import BookKeeper
-from ..client.placement.usage import replica_sizes
+from ..client.placement.usage import required_sizes
 from ..client.reads.replicas import Replicas
 from ..config import ServerConfiguration
 from ..errors import (
@@ -38,6 +39,7 @@ from ..errors import (
 )
 from ..metadata.api import LedgerLock, MetadataDriver, Mode
 from ..metadata.cluster_state.bookie_records import BookieRecords
+from ..metadata.cluster_state.tier_record import is_tiered
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..protocol.digest import master_key
 from ..runtime import Runtime
@@ -172,6 +174,8 @@ class Repair:
         Returns the damage that remains; the mark may be removed only if there is none. Raises `MetadataError`.
         """
         found = await self.damages(record, last_confirmed, percentage)
+        if is_tiered(record):
+            return found
         left = await self._fill_all(record, last_confirmed, percentage, found)
         if _doubtful(left) - _doubtful(found):  # a check ends at a gap, which may have hidden a damaged copy
             left = await self._fill_all(record, last_confirmed, percentage, left)
@@ -346,6 +350,8 @@ class Repair:
         Raises `NotEnoughBookiesError` and `MetadataError`.
         """
         await self._context.placement.machines.locate(fragment.ensemble)  # placement knows only those with cookies
+        if is_tiered(record):
+            return await self._with_tiering(record, pick, excluded)
         crowded: list[BookieId] = []
         refilling: list[BookieId] = []
         while True:
@@ -367,6 +373,24 @@ class Repair:
                 return chosen
             crowded += lacking
             refilling += waiting
+
+    async def _with_tiering(
+        self, record: LedgerMetadata, pick: Callable[[Choose], dict[int, BookieId]], excluded: Collection[BookieId]
+    ) -> dict[int, BookieId]:
+        """Choose targets that can serve a tiered ledger. Raises `NotEnoughBookiesError` and `MetadataError`."""
+        older: list[BookieId] = []
+        while True:
+            try:
+                chosen = pick(self._choice(record, [*excluded, *older]))
+            except NotEnoughBookiesError as error:
+                if not older:
+                    raise
+                raise NotEnoughBookiesError(f"{', '.join(older)} cannot read from the bucket; upgrade it") from error
+            new = [bookie for bookie in chosen.values() if bookie not in older]
+            unable = [bookie for bookie in new if not await self.bookie_cache.supports_tiering(bookie)]
+            if not unable:
+                return chosen
+            older += unable
 
     async def _refilling(self, bookies: Collection[BookieId]) -> list[BookieId]:
         return [bookie for bookie in bookies if await self.bookie_cache.is_refilling(bookie)]
@@ -477,7 +501,7 @@ def _doubtful(damages: Sequence[Damage]) -> set[tuple[BookieId, int]]:
 
 def _replica_size(record: LedgerMetadata, fragment: Fragment) -> int:
     """Estimate the bytes of one replica of a fragment. An open ledger's length is unknown, so that is a lower bound."""
-    size = dict(zip(record.ensembles, replica_sizes(record), strict=True)).get(fragment.first, 0)
+    size = dict(zip(record.ensembles, required_sizes(record), strict=True)).get(fragment.first, 0)
     return size if record.closed else max(size, 1)
 
 

@@ -1,4 +1,5 @@
-"""Finds the entries of a ledger that still have a copy on some running bookie, in or outside its ensembles."""
+"""Finds the entries of a ledger that still have a copy on some running bookie, in or outside its ensembles,
+or in the ledger's upload."""
 
 from __future__ import annotations
 
@@ -7,7 +8,9 @@ from array import array
 from collections.abc import Collection, Sequence
 
 from ..client.reads.replicas import Copy, CopyStatus, Replicas, Reply
-from ..client.wire.results import DATA_UNKNOWN
+from ..client.wire.results import DATA_UNKNOWN, READ
+from ..metadata.cluster_state.lost_entries import lost_entries
+from ..metadata.cluster_state.tier_record import UploadState, tier_record
 from ..protocol.availability import Availability
 from ..protocol.entry import MIN_STORED_SIZE, entry_id_of
 from ..types import LAST_ADD_CONFIRMED, BookieId
@@ -29,6 +32,12 @@ class Survivors:
         """The bookies that failed to read an entry that they may have."""
         self.outsiders: set[BookieId] = set()
         """The bookies that have the only copy of an entry, although they are not in its write set."""
+        self.is_upload_unknown = False
+        """Whether no bookie could tell if the bucket has an entry that the bookies lack."""
+        record = tier_record(replicas.metadata)
+        self._has_upload = record is not None
+        self._is_upload_damaged = record is not None and record.state is UploadState.DAMAGED
+        self._is_upload_trusted = False
 
     async def ask(self, bookies: Collection[BookieId]) -> None:
         """Fetch each bookie's list of the ledger's entries. Call this before the other methods."""
@@ -73,9 +82,35 @@ class Survivors:
                         del left[entry_id]
                         if not inside:
                             self.outsiders.add(bookie)
-            lost.extend(left)
+            lost.extend(await self._not_uploaded([*left], verify) if self._has_upload else left)
             await asyncio.sleep(0)
         return lost
+
+    async def _not_uploaded(self, entry_ids: list[int], verify: bool) -> list[int]:
+        """Return those of the entries that the ledger's upload cannot supply.
+
+        Repair stops at the first such entry. So without `verify`, an upload that has the first one is not read further.
+        """
+        accepted = lost_entries(self._replicas.metadata) or ()
+        wanted = [each for each in entry_ids if each not in accepted]
+        if wanted and not (verify or self._is_upload_damaged or self._is_upload_trusted):
+            self._is_upload_trusted = bool(await self._uploaded(wanted[:1]))
+        intact = set(wanted) if self._is_upload_trusted else await self._uploaded(wanted)
+        return [each for each in entry_ids if each not in intact]
+
+    async def _uploaded(self, entry_ids: list[int]) -> set[int]:
+        """Read entries from the bucket through any bookie. Only a read error shows that the upload lacks one."""
+        intact = set()
+        for bookie in sorted(self._lists):
+            undecided = []
+            async for entry_id, reply in self._replicas.each(bookie, entry_ids):
+                if isinstance(self._replicas.examine(entry_id, reply), Copy):
+                    intact.add(entry_id)
+                elif reply.code != READ:
+                    undecided.append(entry_id)
+            entry_ids = undecided
+        self.is_upload_unknown |= bool(entry_ids)
+        return intact
 
     async def _held(self, bookie: BookieId, entry_ids: list[int], verify: bool) -> list[int]:
         if (listed := self._lists[bookie]) is not None:

@@ -7,6 +7,8 @@ which have no copy. Refill and repair then complete it in their usual way.
 Nothing is given up that may still exist. Every bookie that the record or the mark names must respond and have all of
 its disks, unless the operator declares it or the disk gone. The survey that decides runs after the fence, reads every
 entry, and includes all other running bookies. The record is changed only if it is still the one that was surveyed.
+
+A tiered ledger has no loss, whichever bookies are gone. Of any other upload, the entries that are still intact count.
 """
 
 from __future__ import annotations
@@ -24,7 +26,8 @@ from ..errors import BKError, CorruptMetadata, IllegalOpError, ReadError, from_c
 from ..metadata.api import MetadataDriver
 from ..metadata.cluster_state.bookie_records import BookieRecords
 from ..metadata.cluster_state.lost_entries import lost_entries, with_lost_entries
-from ..metadata.cluster_state.restores import RestoreRecords
+from ..metadata.cluster_state.restores import BUCKET_REMEDY, RestoreRecords
+from ..metadata.cluster_state.tier_record import UploadState, is_tiered, tier_record
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..metadata.walking import records
 from ..protocol.digest import master_key
@@ -78,9 +81,14 @@ class Unrecoverable:
                 if isinstance(record, CorruptMetadata):
                     yield _unparsable(ledger_id)
                     continue
+                if is_tiered(record):
+                    continue
+                upload = tier_record(record)
+                is_damaged = upload is not None and upload.state is UploadState.DAMAGED
                 fewest = min(each.fewest_copies(sound) for each in fragments_of(record, -1))
                 unexplained = ledger_id in marked and fewest == record.write_quorum
-                if unexplained or ledger_id in stuck or fewest <= record.write_quorum - record.ack_quorum:
+                lacks_quorum = fewest <= record.write_quorum - record.ack_quorum
+                if unexplained or is_damaged or ledger_id in stuck or lacks_quorum:
                     loss, _ = await self._survey(record, verify=ledger_id in stuck)
                     if _needs_operator(record, loss):
                         yield loss
@@ -91,6 +99,8 @@ class Unrecoverable:
             record = (await self._driver.ledgers.read(ledger_id, fresh=True)).value
         except CorruptMetadata:
             return _unparsable(ledger_id)
+        if is_tiered(record):
+            return None
         loss, _ = await self._survey(record, verify=True)
         return loss if _needs_operator(record, loss) else None
 
@@ -115,6 +125,8 @@ class Unrecoverable:
             current = await store.write(ledger_id, current.value.in_recovery(), current.version)
             await self._fence(current.value)
         record = current.value
+        if is_tiered(record):  # it was uploaded again meanwhile
+            return None
         loss, survivors = await self._survey(record, verify=True, closing=not record.closed)
         if loss.obstacles:
             return loss
@@ -171,6 +183,8 @@ class Unrecoverable:
         entries = await survivors.lost(last, verify=verify)
         causes = [f"{bookie} is down" for bookie in sorted(absent)]
         causes += [f"{bookie} may have lost data" for bookie in sorted(named & survivors.unsure)]
+        if entries and tier_record(record) is not None and not survivors.is_upload_unknown:
+            causes.append("its upload is damaged")
         loss = Loss(record.ledger_id, last, end_unknown, entries, sorted(survivors.outsiders), tuple(causes))
         if end_unknown or _gives_up_more(record, loss):
             loss = replace(loss, obstacles=tuple(await self._obstacles(named, absent | survivors.silent, survivors)))
@@ -185,6 +199,10 @@ class Unrecoverable:
         """
         found: list[str] = []
         status = await RestoreRecords(self._driver, await self._driver.admin.instance_id()).status()
+        if survivors.is_upload_unknown:
+            found.append("the bucket may hold entries, but no bookie can read it: see `bookkeeper tier status`")
+        if status is not None and status.awaits_bucket:
+            found.append(f"the bucket may hold uploads that the restored metadata lacks: {BUCKET_REMEDY}")
         if status is not None and not status.suspected:
             named = {*named, *status.unreported, *status.reports}  # the record may be outdated
             absent = {*absent, *named - await self._repair.available()}

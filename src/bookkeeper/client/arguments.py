@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, NoReturn
 
 from ..errors import IncorrectParameterError, NoSuchLedgerOnMetadataError, WrongTypeError
+from ..metadata.ledger_metadata import LOCAL_RETENTION, TIER_RECORD
 from ..protocol.digest import Digest, digest_for, master_key
 from ..types import MAX_LEDGER_ID, DigestType, Quorums, WriteFlag
 
@@ -128,7 +129,7 @@ class LedgerShape:
 
 
 def custom_metadata_of(given: Mapping[str, bytes] | None) -> dict[str, bytes]:
-    """Return a validated copy of custom metadata. Raises `WrongTypeError`."""
+    """Return a validated copy of custom metadata. Raises `WrongTypeError` and `IncorrectParameterError`."""
     if given is None:
         return {}
     if not isinstance(given, Mapping):
@@ -139,6 +140,8 @@ def custom_metadata_of(given: Mapping[str, bytes] | None) -> dict[str, bytes]:
             wrong_type(f"the key {key!r} of custom_metadata", "str", key)
         if not isinstance(value, bytes):
             wrong_type(f"the value of {key!r} in custom_metadata", "bytes", value)
+        if key in (TIER_RECORD, LOCAL_RETENTION):
+            raise IncorrectParameterError(f"only the cluster sets the key {key!r} of custom_metadata; leave it out")
     return pairs
 
 

@@ -6,7 +6,7 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Sequence
 
-from ..doctor.replicas import replicas_left
+from ..doctor.replicas import awaits_new_member, replicas_left
 from ..errors import CorruptMetadata
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..types import BookieId
@@ -32,7 +32,7 @@ def problems(record: LedgerMetadata | CorruptMetadata, available: Collection[Boo
         "unreadable": replicas.fewest == 0,
         "unrecoverable": not replicas.recoverable,
         "last-copy": 1 == replicas.fewest < record.write_quorum,
-        "under-replicated": 1 < replicas.fewest < record.write_quorum,
+        "under-replicated": 1 < replicas.fewest < record.write_quorum or awaits_new_member(record, available),
     }
     return [name for name, holds in conditions.items() if holds]
 

@@ -10,7 +10,7 @@ from ..bookie.host.health import read_health
 from ..client.client import BookKeeper
 from ..client.clocks import local_offset, read_clocks
 from ..client.context import Placement
-from ..client.placement.usage import outlined_size, replica_sizes, unconfined_outline
+from ..client.placement.usage import outlined_size, required_sizes, unconfined_outline
 from ..errors import BKError, ClientClosedError, CorruptMetadata, NoSuchBookie, NotInitialized, SecurityError
 from ..metadata.api import MetadataDriver, Mode
 from ..metadata.cluster_state.backup_status import read_backup_summary
@@ -29,7 +29,7 @@ from ..metadata.uri import gateway_port
 from ..types import BookieId
 from .gateways import failing_gateways
 from .misplacement import Misplacement
-from .replicas import replicas_left
+from .replicas import awaits_new_member, replicas_left
 from .snapshot import LedgerStats, Probe, Snapshot
 
 PROGRESS_LEDGERS = 100
@@ -200,7 +200,7 @@ def classify(
         return
     replicas = replicas_left(record, available)
     ledgers.bookies.update(*record.ensembles.values())
-    for ensemble, size in zip(record.ensembles.values(), replica_sizes(record), strict=True):
+    for ensemble, size in zip(record.ensembles.values(), required_sizes(record), strict=True):
         for bookie in ensemble:
             ledgers.stored[bookie] += size
     ledgers.newest_width = record.ensemble_size
@@ -217,3 +217,5 @@ def classify(
         ledgers.unreadable.add(ledger_id)
     elif replicas.fewest < record.write_quorum:
         (ledgers.last_copy if replicas.fewest == 1 else ledgers.under_replicated).add(ledger_id)
+    elif awaits_new_member(record, available):
+        ledgers.under_replicated.add(ledger_id)

@@ -6,6 +6,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from ..metadata.cluster_state.lost_entries import first_surviving, lost_entries
+from ..metadata.cluster_state.tier_record import is_tiered
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..quorum.distribution import Distribution, quorum_coverage
 from ..types import BookieId
@@ -24,6 +25,8 @@ def replicas_left(metadata: LedgerMetadata, available: Collection[BookieId]) -> 
     """Count a ledger's available replicas, assuming that each bookie has the entries assigned to it."""
     if metadata.closed and all(bookie in available for each in metadata.ensembles.values() for bookie in each):
         return Replicas(metadata.write_quorum, True)
+    if is_tiered(metadata):
+        return Replicas(metadata.write_quorum, True)
     distribution = Distribution(*metadata.quorums)
     starts = sorted(metadata.ensembles)
     fewest, lost = metadata.write_quorum, lost_entries(metadata)
@@ -36,6 +39,12 @@ def replicas_left(metadata: LedgerMetadata, available: Collection[BookieId]) -> 
         for entry in first_surviving(range(start, end), metadata.ensemble_size, lost):
             fewest = min(fewest, sum(alive[index] for index in distribution.write_set(entry)))
     return Replicas(fewest, metadata.closed or _can_be_recovered(metadata, distribution, available))
+
+
+def awaits_new_member(metadata: LedgerMetadata, available: Collection[BookieId]) -> bool:
+    """Return whether a tiered ledger names an unavailable bookie. It lacks no copy, but repair replaces the name."""
+    members = (bookie for ensemble in metadata.ensembles.values() for bookie in ensemble)
+    return any(bookie not in available for bookie in members) and is_tiered(metadata)
 
 
 def _can_be_recovered(metadata: LedgerMetadata, distribution: Distribution, available: Collection[BookieId]) -> bool:

@@ -22,6 +22,7 @@ from ..errors import (
     NotFoundError,
     UnsafeOperationError,
 )
+from ..metadata.cluster_state.tier_record import is_tiered
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..runtime import Runtime
 from ..types import BookieId
@@ -256,7 +257,7 @@ def obstacle(
     for first, ensemble in ledger.ensembles.items():
         if ledger.closed and first > ledger.last_entry_id:
             continue
-        for start in range(len(ensemble)):
+        for start in () if is_tiered(ledger) else range(len(ensemble)):  # the bucket has a tiered ledger's entries
             holders = {*(ensemble * 2)[start : start + ledger.write_quorum]}
             if holders.isdisjoint(running) and not holders.isdisjoint(leaving):
                 return f"would lose entries: start one of {', '.join(sorted(holders))}, or see `bookkeeper losses`"

@@ -9,9 +9,9 @@ import asyncio
 from collections.abc import Collection, Sequence
 
 from ...client.context import ClientContext
-from ...client.reads.fetch import stripe_servers
+from ...client.reads.fetch import covering_orders, stripe_servers
 from ...client.reads.replicas import Copy, Replicas
-from ...client.reads.striped import StripedRead, covering_orders
+from ...client.reads.striped import StripedRead
 from ...client.wire.results import OK, TIMEOUT
 from ...errors import BKError, ReadError
 from ...protocol.checked_entries import split_entries

@@ -14,7 +14,7 @@ from ...bookie.host.health import read_health
 from ...client.client import BookKeeper
 from ...client.placement.groups import METADATA_KEY
 from ...client.placement.placement import POLICIES, policy_class
-from ...client.placement.usage import capacities, outlined_size, replica_sizes, unconfined_outline
+from ...client.placement.usage import capacities, outlined_size, required_sizes, unconfined_outline
 from ...config import ClientConfiguration
 from ...errors import CorruptMetadata, NoSuchBookie
 from ...metadata.api import BookieServiceInfo, MetadataDriver, Mode
@@ -142,7 +142,7 @@ class Inventory:
 
     def add(self, record: LedgerMetadata, hindrance: str = "") -> None:
         """Add a ledger. `hindrance` is the reason why it must not move, if any."""
-        sizes = [min(size, MAX_REPLICA_BYTES) for size in replica_sizes(record)]
+        sizes = [min(size, MAX_REPLICA_BYTES) for size in required_sizes(record)]
         for ensemble, size in zip(record.ensembles.values(), sizes, strict=True):
             hindrance = self._assign(ensemble, size) or hindrance
         kind = self.ledgers.kind(record.state, record.quorums, record.custom_metadata, hindrance)

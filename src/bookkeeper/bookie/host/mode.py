@@ -91,9 +91,8 @@ class BookieState:
 
     def refuses_writes(self, high_priority: bool, recovery: bool = True) -> bool:
         """Return whether an add is refused. Only recovery may use the reserved space, or override an operator."""
-        permitted = recovery or (
-            self._exceeds_reserve and not (self.manual or self.forced_read_only or self.taken_over)
-        )
+        is_deliberate = self.manual or self.forced_read_only or self.taken_over
+        permitted = recovery or (self._exceeds_reserve and not is_deliberate)
         working = not self.stalled and not self.failed_journals
         return self.read_only and not (high_priority and self.high_priority_available and working and permitted)
 

@@ -146,7 +146,9 @@ class ColdReads:
             except (MetadataError, BucketUnavailable, TimeoutError) as error:
                 log.info("reads of ledger %d must be repeated: %s", ledger_id, str(error) or "timed out")
                 status = Status.EIO if isinstance(error, CorruptMetadata) else Status.ETOOMANYREQUESTS
-                for job in waiting:
+                later, queue.ledgers[ledger_id] = queue.ledgers[ledger_id], deque()  # a second deadline is too long
+                size += sum(job.size for job in later)
+                for job in (*waiting, *later):
                     self._fail(connection, job, status)
             self._count(queue, -size)
         del queue.ledgers[ledger_id]

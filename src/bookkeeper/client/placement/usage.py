@@ -11,8 +11,9 @@ from collections import Counter
 from collections.abc import Mapping
 
 from ...metadata.api import BookieServiceInfo
+from ...metadata.cluster_state.tier_record import is_tiered
 from ...metadata.formats.ledger import Outline
-from ...metadata.ledger_metadata import LedgerMetadata
+from ...metadata.ledger_metadata import TIER_RECORD, LedgerMetadata
 from ...metadata.scan import StoredLedger
 from ...metadata.values import FILE_SYSTEMS
 from ...types import BookieId, is_loopback
@@ -22,6 +23,7 @@ ENTRY_OVERHEAD = 40
 """The bytes that a stored entry needs besides its payload: the size field, header and checksum."""
 
 _GROUPS_KEY = METADATA_KEY.encode()
+_TIER_KEY = TIER_RECORD.encode()
 
 
 def replica_sizes(record: LedgerMetadata) -> list[int]:
@@ -32,9 +34,15 @@ def replica_sizes(record: LedgerMetadata) -> list[int]:
     return [round(max(end - first, 0) * share) for first, end in zip(firsts, [*firsts[1:], count], strict=True)]
 
 
+def required_sizes(record: LedgerMetadata) -> list[int]:
+    """As `replica_sizes`, but count nothing for a tiered ledger, whose local copies are only a cache."""
+    return [0] * len(record.ensembles) if is_tiered(record) else replica_sizes(record)
+
+
 def unconfined_outline(stored: StoredLedger) -> Outline | None:
-    """Return the outline of a ledger whose custom metadata names no bookie groups, or None."""
-    return None if _GROUPS_KEY in stored.data else stored.outline()  # outlined formats store keys as they are
+    """Return the outline of a ledger whose custom metadata names no bookie groups and no upload, or None."""
+    needs_decoding = _GROUPS_KEY in stored.data or _TIER_KEY in stored.data  # outlined formats store keys as they are
+    return None if needs_decoding else stored.outline()
 
 
 def outlined_size(outline: Outline) -> int:

@@ -24,8 +24,16 @@ from ...quorum.reading import EntryRead
 from ..entry import EntrySpan, LedgerEntry, entry_spans, ledger_entries
 from ..wire.results import CLIENT_CLOSED, DIGEST_MISMATCH, OK, TIMEOUT
 from .entries import RangeRead
-from .fetch import LedgerReads, SpeculationTimer, read_order, send_batch_read, slower_replicas, stripe_servers
-from .striped import MIN_STRIPED_ENTRIES, StripedRead, covering_orders
+from .fetch import (
+    LedgerReads,
+    SpeculationTimer,
+    covering_orders,
+    read_order,
+    send_batch_read,
+    slower_replicas,
+    stripe_servers,
+)
+from .striped import MIN_STRIPED_ENTRIES, StripedRead
 
 _SIZE = Struct(">i")
 
@@ -205,9 +213,10 @@ async def _read_striped(reads: LedgerReads, first: int, max_count: int, max_size
         return None
     context, ensemble = reads.context, reads.current_metadata().ensemble_at(first)
     servers = stripe_servers(context, ensemble)
+    rotation = reads.ledger_id + (0 if reads.is_tiered() else first // int(count))
     orders = {
         remainder: read_order(context, ensemble, sorted(order, key=lambda index: index not in servers))
-        for remainder, order in enumerate(covering_orders(reads.distribution, reads.ledger_id + first // int(count)))
+        for remainder, order in enumerate(covering_orders(reads.distribution, rotation))
     }
     if any(order[0] not in servers for order in orders.values()):
         return None

@@ -13,11 +13,12 @@ from typing import Self
 
 from ...config import ClientConfiguration
 from ...errors import BKError
+from ...metadata.cluster_state.tier_record import is_tiered
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...protocol.digest import Digest
 from ...protocol.messages import V2, BatchReadRequest, BatchReadResponse, Request, Response
 from ...protocol.stripe import MAX_PERIOD
-from ...quorum.distribution import schedule_of
+from ...quorum.distribution import Distribution, schedule_of
 from ...quorum.reading import EntryRead
 from ...runtime import Runtime, TimerHandle
 from ...types import INVALID_ENTRY_ID, BookieId
@@ -166,6 +167,18 @@ def read_order(context: ClientContext, ensemble: Sequence[BookieId], indexes: Se
     return context.placement.reorder_read(ensemble, indexes)
 
 
+def covering_orders(distribution: Distribution, rotation: int) -> list[list[int]]:
+    """Order each write set so that few bookies come first. A bookie reads its whole share of a range from disk, so it
+    should also serve all of it. Successive values of `rotation` spread the load."""
+    size, quorum = distribution.ensemble_size, distribution.write_quorum
+
+    def rank(index: int) -> tuple[int, int]:
+        distance = (index - rotation) % size
+        return distance % quorum, distance
+
+    return [sorted(write_set, key=rank) for write_set in distribution.write_sets]
+
+
 def slower_replicas(read: EntryRead, ensemble: Sequence[BookieId], winner: int) -> Iterator[BookieId]:
     """The bookies to report as slow after a read: all that were asked, except the last one and the one that returned
     the entry (ensemble index `winner`)."""
@@ -177,7 +190,7 @@ class LedgerReads:
 
     If every bookie of the ensemble has every entry, reads take `run_length` consecutive entries from one replica before
     they switch to the next. The load is still even, but a bookie reads adjacent entries and caches only its share of
-    the ledger.
+    the ledger. All reads of a tiered ledger prefer the same bookies, because each one that is asked downloads it.
     """
 
     def __init__(
@@ -207,9 +220,20 @@ class LedgerReads:
         self._estimate_size(INVALID_ENTRY_ID, 0)
         self._orders: dict[tuple[BookieId, ...], ReadOrders] = {}
         self._orders_version: int | None = None  # of the placement, when `_orders` was filled
+        self._tiered_of: tuple[LedgerMetadata | None, bool] = None, False
         self._sticky_index: int | None = None
         if context.config.stickyReadSEnabled and not self.striped:
             self._sticky_index = context.runtime.random("sticky reads").randrange(distribution.ensemble_size)
+
+    def is_tiered(self) -> bool:
+        """Whether the bookies may read the ledger from the bucket. Each version of the metadata is parsed once."""
+        metadata = self.current_metadata()
+        if metadata is not self._tiered_of[0]:
+            tiered = is_tiered(metadata)
+            if tiered != self._tiered_of[1]:
+                self._orders.clear()
+            self._tiered_of = metadata, tiered
+        return self._tiered_of[1]
 
     def read_orders(self, ensemble: tuple[BookieId, ...]) -> ReadOrders:
         """For each write set, the order in which to try its replicas. Cached until the bookies' health or network
@@ -218,10 +242,13 @@ class LedgerReads:
         if version is None or version != self._orders_version:
             self._orders.clear()
             self._orders_version = version
+        tiered = self.is_tiered()
         orders = self._orders.get(ensemble)
         if orders is None:
-            sets = self.distribution.write_sets
-            if self._sticky_index is not None:
+            sets: Sequence[Sequence[int]] = self.distribution.write_sets
+            if tiered:
+                sets = covering_orders(self.distribution, self.ledger_id)
+            elif self._sticky_index is not None:
                 sets = (sets[self._sticky_index],) * len(sets)
             orders = self._orders[ensemble] = tuple(read_order(self.context, ensemble, each) for each in sets)
         return orders

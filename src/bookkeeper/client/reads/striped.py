@@ -17,7 +17,6 @@ from ...errors import from_code
 from ...protocol.checked_entries import split_entries
 from ...protocol.messages import BatchReadRequest, BatchReadResponse, Response
 from ...protocol.stripe import Stripe
-from ...quorum.distribution import Distribution
 from ...quorum.reading import EntryRead
 from ...types import BookieId
 from ..context import ClientContext
@@ -29,18 +28,6 @@ MIN_STRIPED_ENTRIES = 32
 
 MAX_WASTE = 8
 """Entries received after a hole are discarded. Above this many for each usable entry, single reads are cheaper."""
-
-
-def covering_orders(distribution: Distribution, rotation: int) -> list[list[int]]:
-    """Order each write set so that few bookies come first. A bookie reads its whole share of a range from disk, so it
-    should also serve all of it. Successive values of `rotation` spread the load."""
-    size, quorum = distribution.ensemble_size, distribution.write_quorum
-
-    def rank(index: int) -> tuple[int, int]:
-        distance = (index - rotation) % size
-        return distance % quorum, distance
-
-    return [sorted(write_set, key=rank) for write_set in distribution.write_sets]
 
 
 class StripedRead:

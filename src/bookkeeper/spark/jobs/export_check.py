@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
+from ...metadata.ledger_metadata import fixed_custom_metadata
 from ..errors import ExportError
 from ..planning import Plan, Snapshot
 from .export_manifest import NONE, Exported
@@ -87,5 +88,5 @@ def _row(snapshot: Snapshot, want: Planned, got: Written) -> dict[str, Any]:
         "entries": got.entries,
         "payload_bytes": got.payload_bytes,
         "ctime": snapshot.metadata.ctime,
-        "custom_metadata": list(snapshot.metadata.custom_metadata.items()),
+        "custom_metadata": list(fixed_custom_metadata(snapshot.metadata).items()),
     }

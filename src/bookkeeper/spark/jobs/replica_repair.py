@@ -13,7 +13,7 @@
 | mended | the copies were written again, and acknowledged |
 | moved | another bookie has the fragment's copies now |
 | marked | the bookie was unreachable; the ledger is marked under-replicated |
-| superseded | the ledger was deleted, or the bookie is not in its metadata any more |
+| superseded | the ledger was deleted or tiered, or the bookie is not in its metadata any more |
 | locked | another process is repairing the ledger |
 | lost | no bookie gives a good copy |
 | failed | `detail` says why; the ledger is marked |
@@ -254,7 +254,7 @@ class _LedgerRepair:
         metadata, last_confirmed = await self._repairs.repair.read(finding.ledger_id)
         pieces = fragments_of(metadata, last_confirmed)
         fragment = next((piece for piece in pieces if piece.first <= finding.first_entry <= piece.last), None)
-        if fragment is None or finding.bookie not in fragment.ensemble:
+        if fragment is None or fragment.is_tiered or finding.bookie not in fragment.ensemble:
             return "superseded"
         index = fragment.ensemble.index(finding.bookie)
         try:

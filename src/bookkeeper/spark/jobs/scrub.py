@@ -33,6 +33,7 @@ from pyspark.sql.types import LongType, StringType, StructField, StructType
 from ...client.client import BookKeeper
 from ...client.reads.replicas import CopyStatus, Problem, Replicas
 from ...errors import NoSuchLedgerOnMetadataError
+from ...metadata.cluster_state.tier_record import is_tiered
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...runtime.concurrency import gather_bounded
 from ...runtime.waiting.rate_limit import RateLimit
@@ -249,6 +250,8 @@ def _find_unlisted(spark: SparkSession, work: ScrubRun) -> Unlisted:
                 metadata = await session.client.get_ledger_metadata(ledger[0])
             except NoSuchLedgerOnMetadataError:
                 return []
+            if is_tiered(metadata):
+                return []
             replicas = Replicas(session.client.context, metadata, digest_of(metadata, options))
             return await unlisted_copies(replicas, fragments(metadata, ledger[1]))
 
@@ -286,12 +289,18 @@ async def _check(
         metadata = await bk.get_ledger_metadata(part.ledger_id)
     except NoSuchLedgerOnMetadataError:
         return [(run_id, part.ledger_id, part.first, part.first, part.last, None, "deleted", part.entries, None, None)]
+    fragment = max(first for first in metadata.ensembles if first <= part.first)
+    head = (run_id, part.ledger_id, fragment)
+    if is_tiered(metadata):  # `tier verify` reads its entries, which the bookies need not have
+        registered = {*await bk.writable_bookies(), *await bk.readonly_bookies()}
+        absent = [str(bookie) for bookie in metadata.ensembles[fragment] if bookie not in registered]
+        status = CopyStatus.UNREACHABLE.value
+        return [(*head, part.first, part.last, each, status, part.entries, None, "not registered") for each in absent]
+
     by_bookie: dict[str, list[tuple[int, int]]] = {}
     for bookie, first, last in unlisted:
         by_bookie.setdefault(bookie, []).append((first, last))
     check = await check_copies(bk, metadata, digest_of(metadata, options), part.first, part.last, by_bookie)
-    fragment = max(first for first in metadata.ensembles if first <= part.first)
-    head = (run_id, part.ledger_id, fragment)
     rows: list[Row] = [
         (*head, part.first, part.last, str(bookie), "ok", copies, size, None)
         for bookie, (copies, size) in check.good.items()

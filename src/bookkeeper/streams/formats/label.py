@@ -12,7 +12,7 @@ from enum import StrEnum
 from typing import Any, NamedTuple, Self
 
 from ...errors import StreamMetadataError
-from ...metadata.ledger_metadata import LedgerMetadata
+from ...metadata.ledger_metadata import LedgerMetadata, fixed_custom_metadata
 from ...record_format import RecordFormat, Style
 from ...types import BookieId, DigestType
 from .entry import encode_entry
@@ -66,7 +66,7 @@ class LedgerLabel:
 
     @classmethod
     def of(cls, ledger: LedgerMetadata) -> Self:
-        custom = {key: value.decode("latin-1") for key, value in ledger.custom_metadata.items()}
+        custom = {key: value.decode("latin-1") for key, value in fixed_custom_metadata(ledger).items()}
         digest = (ledger.digest_type or DigestType.CRC32).value
         return cls(ledger.ledger_id, [*ledger.ensemble_at(0)], ledger.write_quorum, ledger.ack_quorum, digest, custom)
 

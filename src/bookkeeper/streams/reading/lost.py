@@ -1,7 +1,8 @@
 """Determines which entries of a segment are lost for good, and which records they held (spec streams §9.5).
 
 An entry is lost only if no replica can ever serve it. A bookie that does not respond proves nothing, unless it has been
-removed from the cluster. Every record stores its number in the segment, so the neighbours of a gap give its size.
+removed from the cluster and the bucket lacks the entry too. Every record stores its number in the segment, so the
+neighbours of a gap give its size.
 """
 
 from __future__ import annotations
@@ -15,6 +16,8 @@ from ...client.reads.replicas import Copy, Replicas
 from ...client.wire.results import EXPLICIT_NEGATIVES
 from ...errors import BKError, DataUnknownError
 from ...metadata.api import Mode
+from ...metadata.cluster_state import lost_entries as accepted_losses
+from ...metadata.cluster_state.tier_record import tier_record
 from ...types import BookieId
 from ..dlsn import DLSN, position_text
 from ..errors import CorruptEntryError
@@ -138,6 +141,8 @@ async def _members(ledger: LedgerReader) -> set[BookieId]:
 
 
 async def _is_lost(replicas: Replicas, members: set[BookieId], segment: SegmentMetadata, entry: int) -> bool:
+    is_given_up = entry in (accepted_losses.lost_entries(replicas.metadata) or ())
+    is_uploaded = tier_record(replicas.metadata) is not None and not is_given_up
     for bookie in replicas.bookies(entry):
         reply = await replicas.one(bookie, entry)
         if isinstance(copy := replicas.examine(entry, reply), Copy):
@@ -147,7 +152,7 @@ async def _is_lost(replicas: Replicas, members: set[BookieId], segment: SegmentM
                 continue
             return False
         denied = reply.code in EXPLICIT_NEGATIVES or reply.code == DataUnknownError.code
-        if not reply.ok and not denied and bookie in members:
+        if not reply.ok and (is_uploaded or (not denied and bookie in members)):
             return False
     return True
 

@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from dataclasses import replace
 
-from ...errors import BKError, NoSuchLedgerError, NoSuchLedgerOnMetadataError, StreamStateError
+from ...errors import BKError, NoSuchLedgerError, NoSuchLedgerOnMetadataError, StreamStateError, TooManyRequestsError
 from ..dlsn import DLSN
 from ..errors import CorruptEntryError, EndOfStreamError, LostSegmentError
 from ..formats.records import END, END_TXID
@@ -25,6 +25,7 @@ from .compacted import originals
 from .history import History
 from .lost import LostRecords, lost_entries, lost_ledger, salvage
 from .original import StillOpen
+from .outage import Outage
 from .records import RecordBatch, batch_type
 from .seek import ScanOptions, check_retained, continued
 from .segment_list import (
@@ -89,6 +90,7 @@ class Scan:
     async def batches(self) -> AsyncGenerator[RecordBatch | LostRecords | None, None]:
         """Yield the stream's record batches in order, and a `LostRecords` for any lost records that are skipped. After
         each segment, yield None so that the caller can pause prefetching."""
+        outage = Outage(waits_forever=self._options.tail)
         try:
             while not self.reached_until and (start := await self._next_segment()) is not None:
                 if self._options.until is not None and start.position >= self._options.until:
@@ -99,9 +101,13 @@ class Scan:
                 try:
                     async with aclosing(self._read(start.segment, start.position)) as batches:
                         async for batch in batches:
+                            outage.end()
                             yield batch
                 except StillOpen:
                     at_end = not await self._revealed()
+                except TooManyRequestsError as error:
+                    await outage.wait(error)
+                    self._reuses = 0
                 except (BKError, CorruptEntryError) as error:
                     if self._options.skip_lost and await self._history.replacement(start.segment):
                         self._reuses = 0

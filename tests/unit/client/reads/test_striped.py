@@ -5,8 +5,7 @@ import pytest
 
 from bookkeeper.client.reads.batch import read_packed
 from bookkeeper.client.reads.columns import decoder
-from bookkeeper.client.reads.fetch import LedgerReads
-from bookkeeper.client.reads.striped import covering_orders
+from bookkeeper.client.reads.fetch import LedgerReads, covering_orders
 from bookkeeper.errors import DigestMismatchError, NoSuchEntryError
 from bookkeeper.protocol.messages import BatchReadRequest, ReadRequest, Status
 from bookkeeper.quorum.distribution import Distribution
