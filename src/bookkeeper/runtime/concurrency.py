@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any, TypeVar
 
@@ -20,8 +21,17 @@ async def concurrently(calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(call) for call in calls]
     except ExceptionGroup as failures:
+        _withdraw_cancellation(group)
         raise failures.exceptions[0] from None
     return [task.result() for task in tasks]
+
+
+def _withdraw_cancellation(group: asyncio.TaskGroup) -> None:
+    """Before Python 3.13, a group in which a task has failed leaves its parent counted as cancelled. `guarded` would
+    then end the parent's loop for good."""
+    parent = asyncio.current_task()
+    if sys.version_info < (3, 13) and parent is not None and getattr(group, "_parent_cancel_requested", False):
+        parent.uncancel()
 
 
 async def gather_bounded(call: Callable[[T], Awaitable[R]], items: Iterable[T], limit: int) -> list[R]:
