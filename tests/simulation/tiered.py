@@ -19,6 +19,7 @@ from bookkeeper.protocol import messages as m
 from bookkeeper.protocol import v3
 from tests.simulator.workloads.ledgers.programs import PASSWORD
 from tests.simulator.workloads.simulation import SHORT_TIMEOUTS
+from tests.simulator.world.disk import Volume
 from tests.support.bookie import RawClient
 
 from .healing import Healer, until
@@ -47,6 +48,7 @@ class Tiered(Scenario):
         """With a `tuning`, the script begins once the bucket is enabled."""
         super().__init__(1)
         self.create_cluster(bookies, settings, {**SHORT_TIMEOUTS, "readEntryTimeoutSec": 5, **client}, checked=False)
+        self.time_limit = 150.0
         self.bucket = self.world.bucket(URL)
         self._tuning = tuning
 
@@ -182,6 +184,12 @@ class Tiered(Scenario):
 
     def has_file(self, bookie: str, path: str) -> bool:
         return self.cluster.client_runtime(bookie).files.exists(path)
+
+    def limit_disk(self, bookie: str, root: str, size: int | None) -> None:
+        """Put a directory on a volume of this size, or else on one that it nearly fills."""
+        disk = self.cluster.machine(bookie).disk
+        volume = disk.volumes.setdefault(root, Volume(1 << 40))
+        volume.size = size or int((volume.size - disk.free_bytes(root)) / 0.97)
 
     def corrupt(self, key: str) -> None:
         """Change an object's first byte."""
