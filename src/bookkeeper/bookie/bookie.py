@@ -59,7 +59,7 @@ from .journal.journals import Journals
 from .journal.replay import Damage
 from .life import ENDS, SERVES, Life, Phase
 from .live_settings import LiveSettings
-from .parts import Parts, build
+from .parts import Parts, build, tier_parts
 from .reclaim import SpaceReclaimer
 from .reconfiguration import follow_settings
 from .repair.aliases import Aliases
@@ -289,7 +289,7 @@ class Bookie:
             parts.scope.spawn(parts.store_guard.run(), name="store guard")
             self._returned_disks = ReturnedDisks(self._runtime, self._config, parts, self.substitutes)
             self._runtime.settle_memory()  # slow with many ledgers, so do it before clients are waiting
-            tiering = TierService(self._runtime, parts, self._directories)
+            tiering = TierService(tier_parts(self._runtime, self._directories, parts))
             self._serve(parts, reclaimer, tiering)
             self._life.enter(Phase.REGISTERING)
             await self._register(parts)

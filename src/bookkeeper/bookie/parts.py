@@ -32,6 +32,7 @@ from .storage.db_storage import memory_budget
 from .storage.engines import create_storage
 from .storage.gc.store_guard import StoreGuard
 from .storage.storage import LedgerStorage
+from .tier.context import TierParts
 from .tier.downloads import Downloads
 from .tier.link import BucketLink
 from .tier.records import TierRecords
@@ -120,6 +121,25 @@ def build(
         driver, identity, stats, scope, disks, state, storage, journals, checkpointer, ledgers, service, guard,
         generations, stalls, deleted, checked_ledgers, link, records, downloads,
     )  # fmt: skip
+
+
+def tier_parts(runtime: Runtime, directories: Directories, parts: Parts) -> TierParts:
+    return TierParts(
+        runtime=runtime,
+        bookie_id=parts.identity.bookie_id,
+        directories=directories,
+        driver=parts.driver,
+        scope=parts.scope,
+        stats=parts.stats.tier,
+        disks=parts.disks,
+        state=parts.state,
+        storage=parts.storage,
+        ledgers=parts.ledgers,
+        store_guard=parts.store_guard,
+        bucket_link=parts.bucket_link,
+        tier_records=parts.tier_records,
+        downloads=parts.downloads,
+    )
 
 
 def build_journals(

@@ -143,9 +143,8 @@ class ColdReads:
             size = sum(job.size for job in waiting)
             try:
                 await self._run_group(connection, ledger_id, waiting)
-            except (MetadataError, BucketUnavailable, TimeoutError) as error:
-                log.info("reads of ledger %d must be repeated: %s", ledger_id, str(error) or "timed out")
-                status = Status.EIO if isinstance(error, CorruptMetadata) else Status.ETOOMANYREQUESTS
+            except Exception as error:
+                status = _status_after(ledger_id, error)
                 later, queue.ledgers[ledger_id] = queue.ledgers[ledger_id], deque()  # a second deadline is too long
                 size += sum(job.size for job in later)
                 for job in (*waiting, *later):
@@ -310,6 +309,18 @@ class _Group:
         self.is_fresh = False
         self.damaged: Upload | None = None
         """The upload whose damage was reported."""
+
+
+def _status_after(ledger_id: int, error: Exception) -> Status:
+    """Log why a ledger's reads fail, and return their status. It is never a denial."""
+    if isinstance(error, CorruptMetadata):
+        log.warning("reads of ledger %d fail: %s", ledger_id, error)
+        return Status.EIO
+    if isinstance(error, MetadataError | BucketUnavailable | TimeoutError):
+        log.info("reads of ledger %d must be repeated: %s", ledger_id, str(error) or "timed out")
+        return Status.ETOOMANYREQUESTS
+    log.error("a read of ledger %d failed unexpectedly", ledger_id, exc_info=error)
+    return Status.EBADREQ
 
 
 def _first_id(request: Request) -> int:

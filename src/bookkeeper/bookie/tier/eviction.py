@@ -24,13 +24,11 @@ from ...metadata.cluster_state.tier_record import is_tiered, tier_record
 from ...metadata.cluster_state.tier_reports import TIERING
 from ...metadata.ledger_metadata import LedgerMetadata, same_ledger
 from ...protocol.digest import master_key
-from ...runtime import Runtime
 from ...runtime.concurrency import gather_bounded
 from ...types import BookieId
 from ..host import fence_marker
-from ..host.directories import Directories
-from ..parts import Parts
 from ..storage.gc.ledgers import Revision
+from .context import TierParts
 
 log = logging.getLogger(__name__)
 
@@ -58,10 +56,10 @@ class Candidate(NamedTuple):
 class Evictor:
     """Evicts batches of ledgers. Calls must not overlap."""
 
-    def __init__(self, runtime: Runtime, parts: Parts, directories: Directories) -> None:
-        self._runtime = runtime
+    def __init__(self, parts: TierParts) -> None:
+        self._runtime = parts.runtime
         self._parts = parts
-        self._directories = directories
+        self._directories = parts.directories
         self._link = parts.bucket_link
         self._storage = parts.storage
         self._is_java_barred = False
@@ -101,7 +99,7 @@ class Evictor:
         log.info("evicting ledger %d: the bucket has it as %s", candidate.ledger_id, candidate.upload.token)
         self._parts.ledgers.ledger_evicted(candidate.ledger_id)
         self._storage.evict(candidate.ledger_id)
-        self._parts.stats.tier.evictions += 1
+        self._parts.stats.evictions += 1
 
     # --- the conditions ---
 
@@ -111,7 +109,7 @@ class Evictor:
             if not index.matches(candidate.metadata):
                 raise DamagedObject(f"{candidate.upload.index_key} does not match the ledger's metadata")
         except DamagedObject as error:
-            self._parts.stats.tier.errors += 1
+            self._parts.stats.errors += 1
             await self._parts.tier_records.report_damage(candidate.upload, error)
             return False
         return True

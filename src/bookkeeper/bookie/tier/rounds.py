@@ -10,11 +10,10 @@ from contextlib import suppress
 from ...errors import BookieError, BucketUnavailable, CorruptMetadata, FatalBookieError, MetadataError, NoSuchLedger
 from ...metadata.cluster_state.tier_config import TierConfig
 from ...metadata.ledger_metadata import LedgerMetadata
-from ...runtime import Runtime, guarded
+from ...runtime import guarded
 from ...runtime.concurrency import gather_bounded
-from ..host.directories import Directories
 from ..host.disks import DiskVerdict
-from ..parts import Parts
+from .context import TierParts
 from .eviction import Candidate, Evictor
 from .marker import IN_USE
 from .pressure import DiskPressure
@@ -35,24 +34,24 @@ FRUITLESS_PAUSE_FACTOR = 10
 class EvictionRounds:
     """Runs a bookie's evictions while the cluster has a bucket."""
 
-    def __init__(self, runtime: Runtime, parts: Parts, directories: Directories) -> None:
-        self._runtime = runtime
+    def __init__(self, parts: TierParts) -> None:
+        self._runtime = parts.runtime
         self._parts = parts
         self._link = parts.bucket_link
         self._storage = parts.storage
-        self._evictor = Evictor(runtime, parts, directories)
+        self._evictor = Evictor(parts)
         self._pressure = DiskPressure(parts.disks.ledgers)
         self._is_short = False
         self._became_short = asyncio.Event()
         self._scans: int | None = None
         self._local_version: object = None
-        self.schedule = EvictionSchedule(runtime.now)
+        self.schedule = EvictionSchedule(parts.runtime.now)
 
     async def run(self) -> None:
         """Evict until cancelled. Raises `FatalBookieError`."""
         self._parts.disks.add_listener(self._on_disks)
         while True:
-            began, before = self._runtime.now(), self._parts.stats.tier.evictions
+            began, before = self._runtime.now(), self._parts.stats.evictions
             config = self._link.config
             if config is not None and config.state in IN_USE:
                 await self._try_round(config)
@@ -61,7 +60,7 @@ class EvictionRounds:
 
             pause = usual = self._link.tuning.round_seconds
             if self._is_short:
-                wasted = self._runtime.now() - began if self._parts.stats.tier.evictions == before else 0.0
+                wasted = self._runtime.now() - began if self._parts.stats.evictions == before else 0.0
                 pause = min(usual, max(usual / SHORT_PAUSE_DIVISOR, FRUITLESS_PAUSE_FACTOR * wasted))
             self._became_short.clear()
             with suppress(TimeoutError):
@@ -80,7 +79,7 @@ class EvictionRounds:
             except FatalBookieError as error:
                 fatal = error
             except BucketUnavailable as error:
-                self._parts.stats.tier.errors += 1
+                self._parts.stats.errors += 1
                 self._link.note_outcome(error)
             except (MetadataError, BookieError, OSError) as error:
                 log.info("evictions are interrupted, and will continue: %s", error)

@@ -13,9 +13,8 @@ from ...errors import BucketUnavailable, MetadataError, text_of
 from ...metadata.cluster_state.bookie_records import directory_of
 from ...metadata.cluster_state.tier_config import Ownership, TierConfig, TierState
 from ...metadata.cluster_state.tier_reports import BookieReport, bookie_reports
-from ...runtime import Runtime, guarded
-from ..host.directories import Directories
-from ..parts import Parts
+from ...runtime import guarded
+from .context import TierParts
 from .marker import IN_USE
 from .rounds import EvictionRounds
 
@@ -31,12 +30,11 @@ ACCESS_ROUNDS = 120
 class TierService:
     """Starts the tasks of tiering once the cluster has a configuration. They end with the bookie's scope."""
 
-    def __init__(self, runtime: Runtime, parts: Parts, directories: Directories) -> None:
-        self._runtime = runtime
+    def __init__(self, parts: TierParts) -> None:
         self._parts = parts
         self._link = parts.bucket_link
         self._reports = bookie_reports(parts.driver.tree, directory_of(parts.driver, self._link.instance_id))
-        self._rounds = EvictionRounds(runtime, parts, directories)
+        self._rounds = EvictionRounds(parts)
         self._is_working = False
         self._report_is_due = asyncio.Event()
         self._probe = ""
@@ -93,10 +91,10 @@ class TierService:
         error = link.bucket_error if config.state in IN_USE else ""
         if config.state is TierState.CHECKING:
             error = await self._try_probe(config)
-        stats = self._parts.stats.tier
+        stats = self._parts.stats
         stats.cached_bytes = self._rounds.schedule.cached_bytes if config.state in IN_USE else 0
         report = BookieReport(
-            server=self._parts.identity.bookie_id,
+            server=self._parts.bookie_id,
             roll_call=config.roll_call,
             error=error or link.marker_error,
             disk_id=link.saved_marker.disk_id if link.saved_marker else "",
