@@ -1,6 +1,7 @@
 """A SeaweedFS server on the loopback interface, which requires credentials."""
 
 import json
+import os
 import socket
 import subprocess
 from contextlib import ExitStack, contextmanager
@@ -13,6 +14,18 @@ from .waiting import wait_until
 BUCKET, ACCESS_KEY, SECRET_KEY = "archive", "test-access", "test/secret+key"
 TEAM, TEAM_PREFIX = "team", f"{BUCKET}/teams/a"
 """The access and secret key of a user who may write only below the prefix."""
+
+
+def client_environment(endpoint):
+    """Return the variables with which a process uses the server, and looks for credentials nowhere else."""
+    return {
+        "AWS_ENDPOINT_URL": endpoint,
+        "AWS_ACCESS_KEY_ID": ACCESS_KEY,
+        "AWS_SECRET_ACCESS_KEY": SECRET_KEY,
+        "AWS_CONFIG_FILE": os.devnull,
+        "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
+        "AWS_EC2_METADATA_DISABLED": "true",
+    }
 
 
 @contextmanager

@@ -68,6 +68,13 @@ class S3Bucket:
             ).provide()
         return found
 
+    @property
+    def ca_bundle(self) -> str | None:
+        """The file with the authorities that sign the store's certificate, or None for the usual ones."""
+        with _translated():
+            path: str | None = self._session.get_config_variable("ca_bundle")
+        return path
+
     @cached_property
     def region(self) -> str:
         """The region that the store names for the bucket, because `obstore` follows no redirect, or else the user's."""

@@ -39,7 +39,7 @@ class DirectoryObjects(ObjectStore):
         return await self._run(self._read_whole, key)
 
     async def get_range(self, key: str, start: int, end: int) -> bytes:
-        return await self._run(self._read, key, start, end - start)
+        return await self._run(self._read, key, start, max(0, end - start))
 
     async def create(self, key: str, data: bytes) -> None:
         await self._run(self._write, key, data, None)
@@ -67,7 +67,7 @@ class DirectoryObjects(ObjectStore):
         try:
             return await self._workers.submit(in_root)
         except OSError as error:
-            raise BucketUnavailable(str(error)) from error
+            raise BucketUnavailable(f"{error}; check the directory's permissions and its disk") from error
 
     # --- on a worker thread ---
 
@@ -111,7 +111,13 @@ class DirectoryObjects(ObjectStore):
             if path.parent != self._root:
                 with suppress(OSError):  # it still has other objects
                     path.parent.rmdir()
+            self._sync_nearest_directory(path)
         self._remove_abandoned()
+
+    def _sync_nearest_directory(self, deleted: Path) -> None:
+        """Make a deletion durable, so that a power cut does not bring erased data back."""
+        nearest = next(directory for directory in deleted.parents if directory.exists())
+        self._files.fsync_dir(str(nearest))
 
     def _remove_abandoned(self) -> None:
         """Delete the hidden files of killed writers, which may hold the data of deleted ledgers."""

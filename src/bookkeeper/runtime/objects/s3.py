@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections.abc import AsyncGenerator, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from pathlib import Path
 
 from obstore import exceptions
 from obstore.store import S3Store
@@ -15,12 +17,16 @@ from obstore.store import S3Store
 from ...errors import BucketUnavailable, NoSuchObject, ObjectChanged
 from ..aws import S3Bucket
 from .api import ObjectInfo, ObjectStore, VersionedObject
+from .s3_errors import explain, response_code, response_status
 
 PAGE_OBJECTS = 1000
 RETRIES = 2
 """The repetitions of a request within one call. Callers repeat whole operations, so more would only delay an error."""
 REQUEST_TIMEOUT = timedelta(minutes=10)
 """Longer than any caller's deadline. With obstore's default of 30 s, a part would never pass a narrow link."""
+LOOKUP_PAUSE_SECONDS = 2.0
+"""How long calls repeat the error of a failed lookup. Each lookup holds the GIL for about a tenth of a second."""
+RANGE_NOT_SATISFIABLE = 416
 
 
 class S3Objects(ObjectStore):
@@ -30,6 +36,7 @@ class S3Objects(ObjectStore):
         self._bucket = bucket
         self._prefix = prefix
         self._connecting: Future[S3Store] | None = None
+        self._retry_at = 0.0
 
     async def get(self, key: str) -> VersionedObject:
         store = await self._store()
@@ -40,13 +47,16 @@ class S3Objects(ObjectStore):
 
     async def get_range(self, key: str, start: int, end: int) -> bytes:
         store = await self._store()
-        try:
-            with _translated(key):
-                return bytes(await store.get_range_async(key, start=start, end=end))
-        except BucketUnavailable as error:
-            if "InvalidRange" in str(error):  # the object ends before `start`
+        with _translated(key):
+            if end <= start:  # HTTP has no empty range
+                await store.head_async(key)
                 return b""
-            raise
+            try:
+                return bytes(await store.get_range_async(key, start=start, end=end))
+            except exceptions.BaseError as error:
+                if response_status(error) == RANGE_NOT_SATISFIABLE:  # the object ends before `start`
+                    return b""
+                raise
 
     async def create(self, key: str, data: bytes) -> None:
         store = await self._store()
@@ -65,7 +75,7 @@ class S3Objects(ObjectStore):
 
     async def list(self, directory: str) -> AsyncGenerator[list[ObjectInfo], None]:
         store = await self._store()
-        with _translated(directory):
+        with _translated(None):
             async for page in store.list(directory, chunk_size=PAGE_OBJECTS):
                 yield [ObjectInfo(each["path"], each["size"]) for each in page]
 
@@ -73,35 +83,50 @@ class S3Objects(ObjectStore):
         self._connecting = None
 
     async def _store(self) -> S3Store:
-        """Return obstore's client, which the first call creates. After a failure, the next call tries again."""
+        """Return obstore's client, which the first call creates. After a failure, a later call tries again."""
         connecting = self._connecting
-        if connecting is None or (connecting.done() and connecting.exception() is not None):
+        has_failed = connecting is not None and connecting.done() and connecting.exception() is not None
+        if connecting is None or (has_failed and time.monotonic() >= self._retry_at):
             connecting = self._connecting = Future()
             connecting.set_running_or_notify_cancel()  # so that a caller's deadline does not cancel it for the others
             # The lookup blocks while the server is silent. A daemon thread does not delay the end of the process.
             threading.Thread(target=self._connect, args=(connecting,), name="bucket lookup", daemon=True).start()
-        with _translated(self._bucket):
+        try:
             return connecting.result() if connecting.done() else await asyncio.wrap_future(connecting)
+        except Exception as error:  # botocore's providers of credentials raise many kinds
+            raise BucketUnavailable(explain(error)) from None
 
     def _connect(self, result: Future[S3Store]) -> None:
         try:
-            arguments = S3Bucket(self._bucket).obstore_arguments()
-            arguments.setdefault("client_options", {})["timeout"] = REQUEST_TIMEOUT
-            result.set_result(S3Store(prefix=self._prefix or None, retry_config={"max_retries": RETRIES}, **arguments))
+            result.set_result(self._new_store())
         except Exception as error:
+            self._retry_at = time.monotonic() + LOOKUP_PAUSE_SECONDS
             result.set_exception(error)
+
+    def _new_store(self) -> S3Store:
+        bucket = S3Bucket(self._bucket)
+        arguments = bucket.obstore_arguments()
+        options = arguments.setdefault("client_options", {})
+        options["timeout"] = REQUEST_TIMEOUT
+        if bucket.ca_bundle:
+            options["root_certificate"] = Path(bucket.ca_bundle).read_bytes()
+        return S3Store(
+            prefix=self._prefix or None,
+            retry_config={"max_retries": RETRIES},
+            disable_bulk_delete=True,  # some stores lack it, or check it against the rights for the whole bucket
+            **arguments,
+        )
 
 
 @contextmanager
-def _translated(key: str) -> Iterator[None]:
+def _translated(key: str | None) -> Iterator[None]:
+    """Translate the errors of a request for an object, or of a listing. A traceback must not show the response."""
     try:
         yield
-    except (exceptions.AlreadyExistsError, exceptions.PreconditionError):
-        raise ObjectChanged(f"{key} is not in the expected state") from None
-    except (exceptions.NotFoundError, FileNotFoundError) as error:
-        if "NoSuchBucket" in str(error):
-            raise BucketUnavailable("the bucket does not exist; create it, or correct its name") from error
-        raise NoSuchObject(f"{key} does not exist") from None
     except (exceptions.BaseError, OSError, ValueError) as error:
-        summary = str(error).partition("\n\nDebug source")[0]
-        raise BucketUnavailable(" ".join(summary.split())) from error
+        concerns_object = key is not None and response_code(error) != "NoSuchBucket"
+        if concerns_object and isinstance(error, exceptions.AlreadyExistsError | exceptions.PreconditionError):
+            raise ObjectChanged(f"{key} is not in the expected state") from None
+        if concerns_object and isinstance(error, exceptions.NotFoundError | FileNotFoundError):
+            raise NoSuchObject(f"{key} does not exist") from None
+        raise BucketUnavailable(explain(error)) from None
