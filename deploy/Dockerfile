@@ -12,7 +12,7 @@ COPY src src
 RUN python -m venv /opt/bookkeeper
 # 0 skips compiling: the build is minutes quicker, and the servers need more CPU time.
 ARG BOOKKEEPER_COMPILED=1
-RUN /opt/bookkeeper/bin/pip install --constraint constraints.txt '.[zookeeper,etcd,broker]'
+RUN /opt/bookkeeper/bin/pip install --constraint constraints.txt '.[zookeeper,etcd,broker,s3]'
 
 FROM python:3.13-slim
 COPY --from=etcd /usr/local/bin/etcd /usr/local/bin/etcd

@@ -21,6 +21,11 @@ x-service: &service
   depends_on:
     init: {condition: service_completed_successfully}
 
+x-bookie: &bookie
+  <<: *service
+  # The optional credentials for the cluster's bucket. See docs/operate/object-storage.md.
+  env_file: [{path: bucket.env, required: false}]
+
 services:
   zookeeper:
     image: zookeeper:3.9
@@ -38,22 +43,22 @@ services:
       zookeeper: {condition: service_healthy}
 
   bookie1:
-    <<: *service
+    <<: *bookie
     environment: {<<: *environment, BK_advertisedAddress: bookie1}
     volumes: [bookie1:/var/lib/bookkeeper]
 
   bookie2:
-    <<: *service
+    <<: *bookie
     environment: {<<: *environment, BK_advertisedAddress: bookie2}
     volumes: [bookie2:/var/lib/bookkeeper]
 
   bookie3:
-    <<: *service
+    <<: *bookie
     environment: {<<: *environment, BK_advertisedAddress: bookie3}
     volumes: [bookie3:/var/lib/bookkeeper]
 
   bookie4:
-    <<: *service
+    <<: *bookie
     environment: {<<: *environment, BK_advertisedAddress: bookie4}
     volumes: [bookie4:/var/lib/bookkeeper]
 

@@ -58,3 +58,30 @@ def test_the_chart_refuses_wrong_values(values, message):
     done = render(values)
     assert done.returncode
     assert message in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("chart", "required"),
+    [
+        ("bookkeeper-cluster", "image=x"),
+        ("bookkeeper", "image=x,secretName=s,metadataServiceUri=etcd://a/x,settings.allowUnauthenticatedAccess=true"),
+    ],
+)
+def test_the_access_to_a_bucket_reaches_the_servers(chart, required):
+    values = "bucket.secretName=keys,bucket.endpoint=https://s3.test,bucket.region=r1,serviceAccount.annotations.role=r"
+    rendered = run(require("helm"), "template", "bk", DEPLOY / "helm" / chart, "--set", f"{required},{values}").stdout
+    found = {each["kind"]: each for each in yaml.safe_load_all(rendered)}
+    pod = found["StatefulSet"]["spec"]["template"]["spec"]
+    (server,) = pod["containers"]
+    variables = {each["name"]: each.get("value") for each in server["env"]}
+    assert (variables["AWS_ENDPOINT_URL"], variables["AWS_REGION"]) == ("https://s3.test", "r1")
+    assert server["envFrom"] == [{"secretRef": {"name": "keys"}}]
+    assert found["ServiceAccount"]["metadata"] == {"name": pod["serviceAccountName"], "annotations": {"role": "r"}}
+
+
+@pytest.mark.parametrize(("name", "server"), [("compose.yaml", "bookie1"), ("cluster/compose.yaml", "node1")])
+def test_compose_passes_the_credentials_for_a_bucket(tmp_path, name, server):
+    (tmp_path / "compose.yaml").write_text((DEPLOY / name).read_text())
+    (tmp_path / "bucket.env").write_text("AWS_ACCESS_KEY_ID=dummy\n")
+    services = yaml.safe_load(compose(tmp_path / "compose.yaml", **ACCEPTED).stdout)["services"]
+    assert services[server]["environment"]["AWS_ACCESS_KEY_ID"] == "dummy"

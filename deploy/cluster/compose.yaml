@@ -14,6 +14,8 @@ x-node: &node
   pull_policy: never
   restart: unless-stopped
   stop_grace_period: 180s
+  # The optional credentials for the cluster's bucket. See docs/operate/object-storage.md.
+  env_file: [{path: bucket.env, required: false}]
   init: true
   read_only: true
   tmpfs: ["/tmp:mode=1777"]

@@ -132,11 +132,11 @@ def debian_root(*packages: str) -> Path:
 
 
 def wheels() -> Path:
-    """Return a directory with all that `pip install '.[zookeeper,etcd,broker]'` needs in a Debian root."""
+    """Return a directory with all that `pip install '.[zookeeper,etcd,broker,s3]'` needs in a Debian root."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     extras = project["project"]["optional-dependencies"]
     needs = project["build-system"]["requires"] + project["project"]["dependencies"]
-    needs += extras["zookeeper"] + extras["etcd"] + extras["broker"]
+    needs += extras["zookeeper"] + extras["etcd"] + extras["broker"] + extras["s3"]
     constraints = ROOT / "constraints.txt"
 
     def build(path: Path) -> None:

@@ -19,6 +19,17 @@ options: []
 # docs/deployments/helm-resize.md.
 storage: {size: 100Gi, className: ""}
 
+# The pods' access to a bucket, which `bookkeeper tier enable URL` then names. See docs/operate/object-storage.md.
+bucket:
+  # An existing Secret whose keys become variables, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+  secretName: ""
+  # The URL of a store other than Amazon's, such as https://s3.example.com.
+  endpoint: ""
+  region: ""
+# For a role instead of keys, such as {eks.amazonaws.com/role-arn: "arn:aws:iam::111122223333:role/bookkeeper"}.
+serviceAccount:
+  annotations: {}
+
 # For a whole pod. The bookies' caches follow the memory limit.
 resources:
   requests: {cpu: "2", memory: 4Gi}

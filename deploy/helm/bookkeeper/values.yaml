@@ -37,6 +37,17 @@ storage:
   journal: {size: 20Gi, className: ""}
   ledgers: {size: 100Gi, className: ""}
 
+# The bookies' access to a bucket, which `bookkeeper tier enable URL` then names. See docs/operate/object-storage.md.
+bucket:
+  # An existing Secret whose keys become variables, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+  secretName: ""
+  # The URL of a store other than Amazon's, such as https://s3.example.com.
+  endpoint: ""
+  region: ""
+# For a role instead of keys, such as {eks.amazonaws.com/role-arn: "arn:aws:iam::111122223333:role/bookkeeper"}.
+serviceAccount:
+  annotations: {}
+
 # For each bookie, so a pod requests this `instances` times. A bookie uses about one core. Its caches follow the memory limit.
 resources:
   requests: {cpu: "1", memory: 2Gi}

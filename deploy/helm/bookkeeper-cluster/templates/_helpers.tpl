@@ -25,6 +25,12 @@ env:
   - {name: HOST, value: "$(POD).{{ include "cluster.domain" . }}"}
   - {name: BOOKKEEPER_JOIN, value: /var/lib/bookkeeper/node.join}
   - {name: BOOKIE_CONF, value: /var/lib/bookkeeper/conf/node.conf}
+  {{- with (.Values.bucket).endpoint }}
+  - {name: AWS_ENDPOINT_URL, value: {{ quote . }}}
+  {{- end }}
+  {{- with (.Values.bucket).region }}
+  - {name: AWS_REGION, value: {{ quote . }}}
+  {{- end }}
 volumeMounts:
   - {name: data, mountPath: /var/lib/bookkeeper}
   - {name: tmp, mountPath: /tmp}

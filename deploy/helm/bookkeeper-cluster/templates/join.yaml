@@ -11,6 +11,9 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: {{ $name }}
+  {{- with (.Values.serviceAccount).annotations }}
+  annotations: {{ toJson . }}
+  {{- end }}
 automountServiceAccountToken: false
 ---
 apiVersion: rbac.authorization.k8s.io/v1

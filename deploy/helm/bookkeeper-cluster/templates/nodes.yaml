@@ -90,6 +90,9 @@ spec:
       containers:
         - name: node
           {{- include "cluster.container" . | nindent 10 }}
+          {{- with (.Values.bucket).secretName }}
+          envFrom: [{secretRef: {name: {{ quote . }}}}]
+          {{- end }}
           {{- if .Values.stopped }}
           command: [sleep, infinity]
           {{- else }}

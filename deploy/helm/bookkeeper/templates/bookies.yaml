@@ -59,13 +59,15 @@ spec:
             sources:
               - serviceAccountToken: {path: token}
               - configMap: {name: kube-root-ca.crt, items: [{key: ca.crt, path: ca.crt}]}
-      serviceAccountName: {{ $name }}
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: {{ .Values.rackLabel | quote }}
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels: {{ $labels }}
+      {{- end }}
+      {{- if or .Values.rackLabel (.Values.serviceAccount).annotations }}
+      serviceAccountName: {{ $name }}
       {{- end }}
       initContainers:
         # Stops a rollout that would leave bookies behind. Rollbacks and rendered manifests bypass the chart's check.
@@ -110,6 +112,15 @@ spec:
         {{- range $instances }}
         - name: bookie{{ .suffix }}
           {{- include "bookkeeper.container" (dict "Values" $.Values "Release" $.Release "defaults" $defaults "own" .own) | nindent 10 }}
+            {{- with ($.Values.bucket).endpoint }}
+            - {name: AWS_ENDPOINT_URL, value: {{ quote . }}}
+            {{- end }}
+            {{- with ($.Values.bucket).region }}
+            - {name: AWS_REGION, value: {{ quote . }}}
+            {{- end }}
+          {{- with ($.Values.bucket).secretName }}
+          envFrom: [{secretRef: {name: {{ quote . }}}}]
+          {{- end }}
           resources: {{ toJson $.Values.resources }}
           terminationMessagePolicy: FallbackToLogsOnError # `kubectl describe` shows why a bookie cannot start
           ports:

@@ -2,12 +2,6 @@
 {{- $name := include "bookkeeper.name" . }}
 {{- $role := printf "%s:%s" .Release.Namespace $name }}
 # Lets the init container of a bookie read the labels of its node. The bookie itself gets no token.
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  name: {{ $name }}
-automountServiceAccountToken: false
----
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
