@@ -248,6 +248,63 @@ groups:
           summary: "The p99 of journal syncs on {{ $labels.instance }} exceeds 250 ms"
           description: "Check the journal's disk for faults and competing I/O."
 
+  # A cluster without a bucket has none of these series.
+  - name: bookkeeper-bucket
+    rules:
+      - alert: BookKeeperBucketContested
+        expr: max by (job) (cluster_bucket_contested) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "Two copies of the cluster have written to its bucket"
+          description: "Nothing is deleted from it. Stop the copy, and run `bookkeeper tier claim` on the cluster that is to own it."
+
+      - alert: BookKeeperBucketNotOwned
+        expr: min by (job) (cluster_bucket_owned) == 0
+        labels: {severity: critical}
+        annotations:
+          summary: "The cluster does not own its bucket"
+          description: "Nothing is uploaded or evicted. `bookkeeper tier status` gives the cause and the remedy."
+
+      - alert: BookKeeperBucketDamaged
+        expr: max by (job) (cluster_bucket_damaged_ledgers) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Ledgers with missing or corrupt objects in the bucket: {{ $value }}"
+          description: "Autorecovery uploads them again if copies are left. Run `bookkeeper doctor`."
+
+      - alert: BookKeeperBucketFailing
+        expr: max by (job) (cluster_bucket_failing_servers) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Servers whose work on the bucket fails: {{ $value }}"
+          description: "Reads of evicted entries may fail, and the disks may fill. `bookkeeper tier status` gives the cause."
+
+      - alert: BookKeeperBucketWithoutWorker
+        expr: max by (job) (cluster_bucket_workers) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "No process uploads ledgers to the bucket"
+          description: "See the log of autorecovery, which does the uploads."
+
+      - alert: BookKeeperBucketUploadsOverdue
+        expr: max by (job) (cluster_bucket_waiting_oldest_seconds) > 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A closed ledger has waited for its upload for over an hour"
+          description: "Bookies cannot evict it, so their disks fill. Run `bookkeeper doctor`."
+
+      - alert: BookKeeperBucketDeletionsStalled
+        expr: max by (job) (cluster_bucket_deletions_stalled) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Deleted ledgers are not being removed from the bucket"
+          description: "Their records stay stored. Run `bookkeeper doctor`."
+
   - name: bookkeeper-brokers
     rules:
       # A partition's leader and a group's coordinator are usually different brokers.

@@ -569,3 +569,101 @@ tests:
             exp_annotations:
               summary: "Serving voters of etcd: 2 of 3"
               description: "Stop no other machine. `bookkeeper cluster status` shows which voter is missing, and why."
+
+  - interval: 1m
+    input_series:
+      - series: cluster_bucket_contested{job="bookkeeper",instance="b1"}
+        values: 0+0x4 1+0x1
+    alert_rule_test:
+      - {alertname: BookKeeperBucketContested, eval_time: 4m, exp_alerts: []}
+      - alertname: BookKeeperBucketContested
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: bookkeeper}
+            exp_annotations:
+              summary: "Two copies of the cluster have written to its bucket"
+              description: "Nothing is deleted from it. Stop the copy, and run `bookkeeper tier claim` on the cluster that is to own it."
+
+  - interval: 1m
+    input_series:
+      - series: cluster_bucket_owned{job="bookkeeper",instance="b1"}
+        values: 1+0x4 0+0x1
+    alert_rule_test:
+      - {alertname: BookKeeperBucketNotOwned, eval_time: 4m, exp_alerts: []}
+      - alertname: BookKeeperBucketNotOwned
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: bookkeeper}
+            exp_annotations:
+              summary: "The cluster does not own its bucket"
+              description: "Nothing is uploaded or evicted. `bookkeeper tier status` gives the cause and the remedy."
+
+  - interval: 1m
+    input_series:
+      - series: cluster_bucket_damaged_ledgers{job="bookkeeper",instance="b1"}
+        values: 0+0x4 2+0x2
+    alert_rule_test:
+      - {alertname: BookKeeperBucketDamaged, eval_time: 5m, exp_alerts: []}
+      - alertname: BookKeeperBucketDamaged
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: bookkeeper}
+            exp_annotations:
+              summary: "Ledgers with missing or corrupt objects in the bucket: 2"
+              description: "Autorecovery uploads them again if copies are left. Run `bookkeeper doctor`."
+
+  - interval: 1m
+    input_series:
+      - series: cluster_bucket_failing_servers{job="bookkeeper",instance="b1"}
+        values: 0+0x4 3+0x6
+    alert_rule_test:
+      - {alertname: BookKeeperBucketFailing, eval_time: 9m, exp_alerts: []}
+      - alertname: BookKeeperBucketFailing
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: bookkeeper}
+            exp_annotations:
+              summary: "Servers whose work on the bucket fails: 3"
+              description: "Reads of evicted entries may fail, and the disks may fill. `bookkeeper tier status` gives the cause."
+
+  - interval: 1m
+    input_series:
+      - series: cluster_bucket_workers{job="bookkeeper",instance="b1"}
+        values: 3+0x4 0+0x6
+    alert_rule_test:
+      - {alertname: BookKeeperBucketWithoutWorker, eval_time: 9m, exp_alerts: []}
+      - alertname: BookKeeperBucketWithoutWorker
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: bookkeeper}
+            exp_annotations:
+              summary: "No process uploads ledgers to the bucket"
+              description: "See the log of autorecovery, which does the uploads."
+
+  - interval: 1m
+    input_series:
+      - series: cluster_bucket_waiting_oldest_seconds{job="bookkeeper",instance="b1"}
+        values: 10+0x4 4000+0x6
+    alert_rule_test:
+      - {alertname: BookKeeperBucketUploadsOverdue, eval_time: 9m, exp_alerts: []}
+      - alertname: BookKeeperBucketUploadsOverdue
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: bookkeeper}
+            exp_annotations:
+              summary: "A closed ledger has waited for its upload for over an hour"
+              description: "Bookies cannot evict it, so their disks fill. Run `bookkeeper doctor`."
+
+  - interval: 1m
+    input_series:
+      - series: cluster_bucket_deletions_stalled{job="bookkeeper",instance="b1"}
+        values: 0+0x4 1+0x11
+    alert_rule_test:
+      - {alertname: BookKeeperBucketDeletionsStalled, eval_time: 14m, exp_alerts: []}
+      - alertname: BookKeeperBucketDeletionsStalled
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: bookkeeper}
+            exp_annotations:
+              summary: "Deleted ledgers are not being removed from the bucket"
+              description: "Their records stay stored. Run `bookkeeper doctor`."

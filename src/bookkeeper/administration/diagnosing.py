@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from ..autorecovery.tiering.status import TierStatus
 from ..doctor.checks import run_checks
 from ..doctor.findings import UNCHECKED, Finding, Severity, by_severity
 from ..doctor.inspection import inspect_cluster
@@ -35,6 +36,8 @@ class Diagnosis:
     auditor: str | None
     backup_age_seconds: float | None = None
     """The age of the newest rotating metadata backup on any machine, or None if there is none."""
+    tier: TierStatus | None = None
+    """The state of the cluster's bucket, or None if it uses none."""
 
     @property
     def healthy(self) -> bool:
@@ -90,6 +93,7 @@ class Diagnostics(Operations):
             marked_ledgers=snapshot.marked.count,
             auditor=snapshot.auditor,
             backup_age_seconds=snapshot.backups.age_seconds,
+            tier=snapshot.tier,
         )
 
 

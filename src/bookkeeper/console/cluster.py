@@ -6,6 +6,7 @@ import re
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import asdict
 from typing import Any
 
 from ..doctor.findings import Finding, Severity, by_severity
@@ -84,6 +85,7 @@ def overview(monitor: Monitor) -> dict[str, Any]:
             "problems": scan.index.count(("health", "problem")),
         },
         "repair": repair,
+        "tier": asdict(snapshot.tier) if snapshot and snapshot.tier else None,
         "history": list(monitor.history),
         **bookies(monitor),
     }

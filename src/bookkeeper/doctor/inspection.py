@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import aclosing, suppress
 
+from ..autorecovery.tiering import status as tier_status
 from ..bookie.host.health import read_health
 from ..client.client import BookKeeper
 from ..client.clocks import local_offset, read_clocks
@@ -20,6 +21,7 @@ from ..metadata.cluster_state.observations import Observations, demoted_in
 from ..metadata.cluster_state.profile_list import StoredProfiles
 from ..metadata.cluster_state.rebalance_status import read_status
 from ..metadata.cluster_state.restores import RestoreRecords
+from ..metadata.cluster_state.tier_config import TierState
 from ..metadata.formats.ledger import Outline
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..metadata.members import HasMembers
@@ -85,6 +87,7 @@ async def inspect_status(client: BookKeeper) -> Snapshot:
     snapshot.refilling = frozenset(await BookieRecords(driver).refilling())
     snapshot.restore = await RestoreRecords(driver, await driver.admin.instance_id()).status()
     snapshot.backups = await read_backup_summary(driver, snapshot.now_ms)
+    snapshot.tier = await inspect_tier(driver, snapshot.now_ms)
     snapshot.rebalance, snapshot.rebalancing = await read_status(driver)
     for bookie in snapshot.bookies:
         with suppress(NoSuchBookie, CorruptMetadata):
@@ -93,6 +96,12 @@ async def inspect_status(client: BookKeeper) -> Snapshot:
         port = gateway_port(snapshot.members.addresses[0])
         snapshot.gateways = await failing_gateways(client, port, snapshot.services.values())
     return snapshot
+
+
+async def inspect_tier(driver: MetadataDriver, now_ms: int) -> tier_status.TierStatus | None:
+    """Return the state of the bucket, or None if the cluster has never had one or has disabled it."""
+    status = await tier_status.read_status(driver, now_ms)
+    return None if status is None or status.state == TierState.DISABLED else status
 
 
 async def inspect_repair_queue(driver: MetadataDriver, snapshot: Snapshot) -> None:

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
+from ..autorecovery.tiering.status import TierStatus
 from ..bookie.host.health import Health
 from ..client.clocks import Votes
 from ..client.placement.groups import BookieGroups
@@ -156,6 +157,8 @@ class Snapshot:
     restore: HoldStatus | None = None
     """The suspension of garbage collection after a restore of the metadata store, if one is in effect."""
     backups: BackupSummary = field(default_factory=BackupSummary)
+    tier: TierStatus | None = None
+    """The state of the bucket, or None if the cluster uses none."""
     cas: dict[str, CaStatus] = field(default_factory=dict)
     """The CA of each machine that has a join file."""
     profiles: ProfileList = field(default_factory=ProfileList)

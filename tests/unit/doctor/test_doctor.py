@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from typer.testing import CliRunner
 
 from bookkeeper import BookieGroups
+from bookkeeper.administration import BookieServiceInfo, TierStatus
 from bookkeeper.autorecovery.daemon import connected
 from bookkeeper.bookie.host.health import Health
 from bookkeeper.bookie.host.identity import registration
@@ -131,6 +132,10 @@ def holding(stored: dict[BookieId, int], width: int, used: int = 75) -> Snapshot
     return replace(SOUND, writable=names, cookies=names, bookies=bookies, ledgers=ledgers)
 
 
+def with_bucket(**changes) -> Snapshot:
+    return replace(SOUND, tier=replace(TierStatus("s3://bucket", "enabled", "owner", workers=1), **changes))
+
+
 CASES: dict[str, tuple[Snapshot, Severity]] = {
     "not-initialised": (Snapshot(initialised=False), Severity.DANGER),
     "metadata-restored": (replace(SOUND, restore=HoldStatus(Versioned(Hold("test", 1), 0), {}, [])), Severity.WARNING),
@@ -194,6 +199,19 @@ CASES: dict[str, tuple[Snapshot, Severity]] = {
     "entries-damaged": (replace(SOUND, health={A: Health(damaged_count=1, damaged=[7])}), Severity.WARNING),
     "no-headroom": (holding({A: 51, B: 51, C: 51, D: 51}, 2), Severity.WARNING),
     "backup-overdue": (replace(SOUND, backups=BackupSummary(BACKUPS, 7200, overdue=True)), Severity.WARNING),
+    "bucket-taken-over": (with_bucket(ownership="taken over"), Severity.DANGER),
+    "bucket-contested": (with_bucket(ownership="lost", contested=True, deletions_stalled=True), Severity.WARNING),
+    "bucket-unclaimed": (with_bucket(ownership="unclaimed", importing=True), Severity.WARNING),
+    "bucket-failing": (with_bucket(problems={"bookie a": "denied", "autorecovery a": "denied"}), Severity.DANGER),
+    "bucket-damaged": (with_bucket(damaged_ledgers=1), Severity.DANGER),
+    "bucket-no-worker": (with_bucket(workers=0), Severity.WARNING),
+    "bucket-uploads-overdue": (with_bucket(waiting_ledgers=2, waiting_seconds=7200), Severity.WARNING),
+    "bucket-deletions-stalled": (with_bucket(deletions_stalled=True), Severity.WARNING),
+    "bucket-disabling": (with_bucket(state="disabling", recalling_ledgers=3), Severity.NOTE),
+    "bucket-older-bookies": (
+        replace(with_bucket(), services={A: BookieServiceInfo(endpoints=(), properties={})}),
+        Severity.DANGER,
+    ),
     "no-backup": (replace(SOUND, backups=BackupSummary()), Severity.NOTE),
     "backup-failing": (replace(SOUND, backups=BackupSummary(BACKUPS, 5, failing=(BACKUPS,))), Severity.WARNING),
     "etcd-member-down": (replace(SOUND, members=Members(3, {"a:2379": "no response"})), Severity.WARNING),
@@ -232,6 +250,7 @@ def test_many_writable_bookies_on_too_few_machines_are_reported() -> None:
 
 def test_a_sound_cluster_has_no_findings() -> None:
     assert run_checks(SOUND) == []
+    assert run_checks(with_bucket()) == []
 
 
 @pytest.mark.parametrize("name", CASES)

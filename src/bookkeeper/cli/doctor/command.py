@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import asdict
 from typing import Annotated, Any
 
 import typer
@@ -19,6 +20,7 @@ from ..output import (
     counted,
     execute,
     fail,
+    human_bytes,
     one_line,
     print_json,
     print_line,
@@ -115,6 +117,11 @@ def _show(diagnosis: Diagnosis) -> None:
         print_line(f"  {advice}")
     if diagnosis.backup_age_seconds is not None:
         print_line(f"the newest metadata backup is {duration(diagnosis.backup_age_seconds)} old")
+    if (tier := diagnosis.tier) is not None and tier.is_complete:
+        print_line(
+            f"{one_line(tier.url)} holds {human_bytes(tier.bucket_bytes)}; the bookies cache "
+            f"{human_bytes(tier.cached_bytes)}, and {human_bytes(tier.waiting_bytes)} waits for its upload"
+        )
     if diagnosis.initialised:
         print_line(
             f"{counted(len(diagnosis.writable_bookies), 'writable bookie')}, "
@@ -125,6 +132,7 @@ def _show(diagnosis: Diagnosis) -> None:
 
 
 def _as_json(diagnosis: Diagnosis) -> dict[str, Any]:
+    tier = {} if diagnosis.tier is None else {"tier": asdict(diagnosis.tier)}
     return {
         "findings": [finding.as_json() for finding in diagnosis.findings],
         "bookies": {
@@ -137,4 +145,5 @@ def _as_json(diagnosis: Diagnosis) -> dict[str, Any]:
         "auditor": diagnosis.auditor,
         "backup_age_seconds": diagnosis.backup_age_seconds,
         "build": compiled.describe(),
+        **tier,
     }

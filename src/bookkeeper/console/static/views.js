@@ -60,7 +60,7 @@ function cluster(data) {
     status.age != null && clusterTiles(data),
     h("div.split",
       card("Findings", scanNote(status), findings.length ? findings.map(finding) : empty(nothing)),
-      h("div.stack", repairCard(data), card("Bookies", link("Details", "bookies"), h("div.chips", chips)))),
+      h("div.stack", repairCard(data), data.tier && bucketCard(data.tier), card("Bookies", link("Details", "bookies"), h("div.chips", chips)))),
     h("div.charts",
       chart("Requests per second", history, { adds: "Adds", reads: "Reads" }, compact),
       chart("Bytes per second", history, { write_bytes: "Written", read_bytes: "Read" }, bytes),
@@ -91,6 +91,24 @@ function finding({ name, severity, what, advice }) {
   const list = PROBLEMS.includes(name) && [" · ", link("Show ledgers", "ledgers", { health: name })];
   return h("div.finding", badge(severity),
     h("div", h("p", h("b", sentence(what)), list), advice && h("p.muted", withCommands(sentence(advice)))));
+}
+
+function bucketCard(tier) {
+  const size = (amount, ledgers) => (tier.is_complete ? `${bytes(amount)} in ${counted(ledgers, "ledger")}` : NONE);
+  const ownership = tier.contested ? "contested" : tier.ownership;
+  const facts = {
+    Address: tier.url,
+    Ownership: ownership === "owner" ? "this cluster" : badge("warning", ownership),
+    "In the bucket": size(tier.bucket_bytes, tier.uploaded_ledgers),
+    "Cached on bookies": bytes(tier.cached_bytes),
+    "Waiting for upload": size(tier.waiting_bytes, tier.waiting_ledgers),
+    "Longest wait": tier.waiting_ledgers ? duration(tier.waiting_seconds) : NONE,
+    "Damaged uploads": tier.damaged_ledgers ? badge("danger", number(tier.damaged_ledgers)) : "none",
+    Workers: tier.workers ? number(tier.workers) : badge("warning", "none"),
+    Deletions: tier.deletions_stalled ? badge("warning", "stalled") : `checked ${duration(tier.sweep_age_seconds)} ago`,
+  };
+  return card("Bucket", tier.state === "enabled" ? badge("enabled") : badge("warning", tier.state),
+    h("dl", Object.entries(facts).map(([name, value]) => [h("dt", name), h("dd", value)])));
 }
 
 function repairCard({ repair, ledgers }) {

@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from ..findings import Finding, by_severity
 from ..snapshot import Snapshot
-from . import backups, bookies, clocks, disks, ledgers, machines, members, quota, repair, settings, tls
+from . import backups, bookies, bucket, clocks, disks, ledgers, machines, members, quota, repair, settings, tls
 
 CHECKS: tuple[Callable[[Snapshot], Finding | None], ...] = (
     bookies.not_initialised,
@@ -17,6 +17,10 @@ CHECKS: tuple[Callable[[Snapshot], Finding | None], ...] = (
     quota.etcd_space,
     ledgers.metadata_restored,
     ledgers.restore_suspected,
+    bucket.taken_over,
+    bucket.older_bookies,
+    bucket.unusable,
+    bucket.damaged,
     ledgers.unreadable,
     ledgers.unrecoverable,
     ledgers.corrupt_metadata,
@@ -60,6 +64,12 @@ CHECKS: tuple[Callable[[Snapshot], Finding | None], ...] = (
     members.gateway_down,
     clocks.clock_skew,
     clocks.time_unknown,
+    bucket.contested,
+    bucket.unclaimed,
+    bucket.no_worker,
+    bucket.uploads_overdue,
+    bucket.deletions_stalled,
+    bucket.disabling,
     backups.backup_overdue,
     backups.backup_failing,
     repair.repair_needs_space,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ...client.placement.machines import mostly_absent
-from ...metadata.cluster_state.restores import UNREPORTED_REMEDY, HoldStatus
+from ...metadata.cluster_state.restores import BUCKET_REMEDY, UNREPORTED_REMEDY, HoldStatus
 from ..findings import Finding, Severity
 from ..snapshot import EXAMPLES, LedgerTally, Snapshot
 from ..wording import LIST_LOSSES, counted, duration, restart_advice, some_ledgers
@@ -21,6 +21,8 @@ def metadata_restored(snapshot: Snapshot) -> Finding | None:
     at_risk = any(report.orphan_count or report.unlisted_count for report in status.reports.values())
     if status.unreported:
         advice = UNREPORTED_REMEDY
+    elif status.awaits_bucket:
+        advice = f"wait for the uploads: {BUCKET_REMEDY}"
     elif status.rolling and not status.rolling.done and (at_risk or status.rolling.needs_review):
         advice = (
             "run `bookkeeper metadata roll-forward`, which puts newer segments back into their streams. Save what it "

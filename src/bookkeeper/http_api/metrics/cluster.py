@@ -10,7 +10,7 @@ import asyncio
 import logging
 import math
 
-from ...doctor.inspection import inspect_repair_queue
+from ...doctor.inspection import inspect_repair_queue, inspect_tier
 from ...doctor.snapshot import Snapshot
 from ...errors import BookKeeperError
 from ...metadata.api import MetadataDriver, Mode
@@ -23,6 +23,7 @@ from ...metadata.space import HasQuota
 from ...runtime import Runtime, TaskScope
 from .exposition import Exposition
 from .quota import QuotaGauges
+from .tier import tier_metrics
 
 log = logging.getLogger(__name__)
 
@@ -33,7 +34,7 @@ PAUSE_FACTOR = 4
 
 
 class ClusterGauges:
-    """Bookie counts, the repair queue, the progress of rebalancing, backups and unreferenced ledgers."""
+    """Bookie counts, the repair queue, the progress of rebalancing, backups, the bucket and unreferenced ledgers."""
 
     def __init__(self, runtime: Runtime, tasks: TaskScope) -> None:
         self._runtime = runtime
@@ -70,6 +71,7 @@ class ClusterGauges:
             snapshot.repair_enabled = await driver.underreplication.is_enabled()
             snapshot.rebalance, snapshot.rebalancing = await read_status(driver)
             snapshot.backups = await read_backup_summary(driver, self._runtime.wall_ms())
+            snapshot.tier = await inspect_tier(driver, self._runtime.wall_ms())
             self._orphans = await read_counts(driver)
         except BookKeeperError as error:
             log.warning("cannot read the cluster's metrics: %s", error)
@@ -100,6 +102,8 @@ class ClusterGauges:
         if snapshot.backups.age_seconds is not None:
             out.gauge("cluster_backup_age_seconds", snapshot.backups.age_seconds)
             out.gauge("cluster_backup_overdue", snapshot.backups.overdue)
+        if snapshot.tier is not None:
+            tier_metrics(snapshot.tier, out)
         for namespace, counts in self._orphans.items():
             for state, count in counts._asdict().items():
                 out.gauge("cluster_orphan_ledgers", count, {"namespace": namespace, "state": state})
