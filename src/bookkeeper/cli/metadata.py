@@ -191,6 +191,9 @@ def restore_command(
         f"Run {review} to see what is missing, and repeat those changes.",
         "Run `bookkeeper metadata resume-gc` and `bookkeeper doctor`, and start the applications.",
     ]
+    if backup.bucket:
+        steps.insert(1, f"Wait until `bookkeeper tier status` shows that the uploads in {backup.bucket} are imported.")
+        steps.append("If the status then stays unclaimed, run `bookkeeper tier claim`, unless this cluster is a copy.")
     if result.may_lack_revocations:
         steps.insert(0, "Repeat any revocation of ACLs or users since the backup.")
     for number, step in enumerate(steps, 1):
@@ -246,8 +249,10 @@ def resume_gc_command(
 
 def _describe(backup: BackupInfo) -> str:
     taken = datetime.fromtimestamp(backup.time_ms / 1000, UTC)
+    topics = f" with {counted(backup.topics, 'topic')}" if backup.topics else ""
+    bucket = f", the bucket {backup.bucket}" if backup.bucket else ""
     return (
         f"cluster {backup.instance_id} as of {taken:%Y-%m-%d %H:%M:%S} UTC, "
         f"{counted(backup.ledgers, 'ledger')} ({backup.open_ledgers} open), {counted(backup.bookies, 'bookie')}, "
-        f"{counted(len(backup.namespaces), 'stream namespace')}"
-    ) + (f" with {counted(backup.topics, 'topic')}" if backup.topics else "")
+        f"{counted(len(backup.namespaces), 'stream namespace')}{topics}{bucket}"
+    )

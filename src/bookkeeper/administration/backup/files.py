@@ -63,6 +63,8 @@ class BackupInfo:
     """The number of streams, including the partitions of topics."""
     format_level: int = 0
     """The cluster's format level. It is 3 if this release or 0.7.0 had created or upgraded the cluster."""
+    bucket: str | None = None
+    """The URL of the cluster's bucket, if it had one. The restored cluster needs that too."""
 
 
 def verify_backup(path: FilePath) -> BackupInfo:
@@ -152,8 +154,15 @@ def verify(file: BinaryIO) -> BackupInfo:
             with suppress(StreamMetadataError):  # a newer format is restored all the same
                 counts["topics"] += len(topics_in(line.namespace, line.path, line.data).keys() - {OFFSETS_TOPIC})
     assert isinstance(line, End)
+    bucket = header.bucket.url if header.bucket else None
     return BackupInfo(
-        header.instance_id, header.time_ms, line.sha256, tuple(namespaces), skipped_namespaces=(), **counts
+        header.instance_id,
+        header.time_ms,
+        line.sha256,
+        tuple(namespaces),
+        skipped_namespaces=(),
+        bucket=bucket,
+        **counts,
     )
 
 

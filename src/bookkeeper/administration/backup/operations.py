@@ -9,12 +9,13 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
+from ...autorecovery.tiering.status import read_status
 from ...client.arguments import wrong_type
 from ...client.client import BookKeeper, connect
 from ...errors import MetadataError, NotInitialized, StalePlanError, StreamError, UnsafeOperationError
 from ...metadata.cluster_state.backup_file import Header
 from ...metadata.cluster_state.format_level import LEVEL_WITH_RECEIPTS
-from ...metadata.cluster_state.restores import RestoreRecords
+from ...metadata.cluster_state.restores import BUCKET_REMEDY, RestoreRecords
 from ...metadata.stores.identity import RESTORING
 from ...metadata.uri import parse_service_uri
 from ...restoring.expiring import Expiring, find_expiring
@@ -33,6 +34,9 @@ from .restore import check_target, restore
 
 REPORT_POLLS, REPORT_POLL_SECONDS = 100, 0.2
 """Bound the wait for bookies to update their reports after rolling forward."""
+
+IMPORT_POLLS, IMPORT_POLL_SECONDS = 120, 0.5
+"""Bound the wait for the import of the bucket's uploads."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,9 +174,13 @@ class Backups(Operations):
         Returns the report, or None if no restore rolls forward or garbage collection has resumed. Raises
         `MetadataError` while a bookie has not reported or does not respond. `force` goes on without the bookies that
         are down or have not reported, and gives up the records that only they hold, or that no bookie can read.
+
+        In a cluster with a bucket, it waits up to a minute for autorecovery to import the uploads, and then raises
+        `MetadataError`, also with `force`.
         """
         records = RestoreRecords(self._driver, await self._instance_id())
         if (state := await records.roll_forward_state()) and not state.value.done:
+            await self._await_import(records)
             async with self._connected() as client:
                 await roll_forward(client, without=await absent_bookies(self._driver, records) if force else None)
         return await read_report(records)
@@ -184,7 +192,11 @@ class Backups(Operations):
         If all bookies have reported, a restore that has yet to roll forward does so first.
         """
         records = RestoreRecords(self._driver, await self._instance_id())
-        if (status := await records.status()) and status.rolling and not status.unreported:
+        status = await records.status()
+        if status and status.awaits_bucket:
+            await self._await_import(records)
+            status = await records.status()
+        if status and status.rolling and not status.unreported and not status.awaits_bucket:
             with suppress(MetadataError, StreamError):  # the plan then lists the ledgers as at risk
                 await self.roll_forward()
         for _ in range(REPORT_POLLS):
@@ -200,7 +212,8 @@ class Backups(Operations):
         """Let bookies delete ledgers again after a restore. Does nothing if they already may.
 
         Raises `UnsafeOperationError` if the plan has risks and `force` is not set, and `StalePlanError` if there is a
-        risk or a later restore that the plan does not cover.
+        risk or a later restore that the plan does not cover. Even with `force`, it raises `UnsafeOperationError` until
+        the uploads in the cluster's bucket are imported.
         """
         if not isinstance(plan, ResumeGcPlan):
             wrong_type("the plan", "a ResumeGcPlan from plan_resume_gc", plan)
@@ -209,6 +222,10 @@ class Backups(Operations):
         now, version = found
         if replace(now, risks=plan.risks) != plan or not set(now.risks) <= set(plan.risks):
             raise StalePlanError(f"the data at risk in {self._context.uri} has changed meanwhile; review it again")
+        if await RestoreRecords(self._driver, plan.instance_id).awaits_import():
+            raise UnsafeOperationError(
+                f"the bucket may hold the only copies of ledgers, in uploads that the metadata lacks; {BUCKET_REMEDY}"
+            )
         if now.risks and not force:
             raise UnsafeOperationError(f"{'; '.join(now.risks)}: save this data, then pass force=True")
         await RestoreRecords(self._driver, plan.instance_id).resume_gc(version)
@@ -216,6 +233,16 @@ class Backups(Operations):
             async with self._connected() as client:
                 for each in _namespaces(client, now.report):  # the ledgers of repeated deletions
                     await each.context.receipts(StreamPolicy()).expire(1)
+
+    async def _await_import(self, records: RestoreRecords) -> None:
+        """Give autorecovery time to import the bucket's uploads, unless something is known to hinder it."""
+        for _ in range(IMPORT_POLLS):
+            if not await records.awaits_import():
+                return
+            tier = await read_status(self._driver, self._context.runtime.wall_ms())
+            if tier is None or not tier.workers or tier.problems:
+                return
+            await asyncio.sleep(IMPORT_POLL_SECONDS)
 
     @asynccontextmanager
     async def _connected(self) -> AsyncIterator[BookKeeper]:

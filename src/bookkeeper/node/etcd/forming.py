@@ -198,6 +198,11 @@ class Former:
             else:
                 plan = await etcd.admin.plan_restore(backup, backup_directories=[self._directory.backups])
                 await etcd.admin.restore(plan, progress=self._progress)
+                if plan.backup.bucket:
+                    self._say(
+                        f"the nodes will first import the uploads in {plan.backup.bucket}: "
+                        "`bookkeeper tier status` shows when they have, and whether the bucket needs a claim"
+                    )
             for host, state in storage.record.states.items():
                 await etcd.registry.put(HOST, STATES + host, (ACTIVE if host == join.host else state).encode())
             for host, address in (storage.record.addresses or {}).items():
