@@ -38,6 +38,7 @@ DOCUMENTED = {
     "bookkeeper.administration.cluster": "Cluster",
     "bookkeeper.administration.low_level": "LowLevel",
     "bookkeeper.administration.quotas": "Quotas",
+    "bookkeeper.administration.tier": "Tier",
     "bookkeeper.client.placement.policy": "EnsemblePlacementPolicy",
     "bookkeeper.client.placement.resolver": "DNSToSwitchMapping",
     "bookkeeper.security.providers": "BookieAuthProvider ClientAuthProvider Peer",

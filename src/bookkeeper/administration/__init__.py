@@ -3,6 +3,7 @@
 from ..autorecovery.diagnosis import Findings, Verdict
 from ..autorecovery.manual import LedgerOutcome
 from ..autorecovery.renames import Renamed
+from ..autorecovery.tiering.status import TierStatus
 from ..autorecovery.unrecoverable import Loss
 from ..doctor.findings import Finding, Severity
 from ..metadata.api import BookieServiceInfo, CheckKind
@@ -19,6 +20,7 @@ from .losses import LossPlan
 from .progress import Progress
 from .rebalancing import BookieUsage, RebalancePlan, RebalanceResult
 from .repair import RepairMark, RepairStatus
+from .tier import TierVerification
 
 __all__ = [
     "Admin",
@@ -55,6 +57,8 @@ __all__ = [
     "RollForwardReport",
     "SettingsResult",
     "Severity",
+    "TierStatus",
+    "TierVerification",
     "Verdict",
     "connect_admin",
     "verify_backup",

@@ -32,6 +32,7 @@ from .low_level import LowLevel
 from .quotas import Quotas
 from .rebalancing import Rebalancing
 from .repair import Repairs
+from .tier import Tier
 
 
 def connect_admin(
@@ -118,6 +119,8 @@ class Admin(Diagnostics, Backups):
         """Identifies, creates and tests the cluster."""
         self.quotas = Quotas(context)
         """Limits the rates of Kafka clients."""
+        self.tier = Tier(context)
+        """Moves closed ledgers to a bucket in object storage, and back."""
         self.low_level = LowLevel(context)
         """Edits cookies and other raw metadata, as Java's admin shell does."""
         self._close: Callable[[], Awaitable[None]] | None = None

@@ -97,6 +97,9 @@ SUBJECTS = {
         "rebalance": CommandInfo(
             "rebalance", "rebalance", "Move data from full bookies to empty ones, or drain a bookie."
         ),
+        "tier": CommandInfo(
+            "tier", "app", "Keep closed ledgers in object storage, so that the disks hold only recent data."
+        ),
         "losses": CommandInfo(
             "losses", "losses", "List the ledgers that cannot be recovered, and accept their losses."
         ),

@@ -14,7 +14,7 @@ from ..runtime.loop_thread import LoopThread
 from ..security.profiles import ProfilePath
 from .blocking import Blocking, ClosedAtExit
 from .client import BookKeeper
-from .derived import AdminCalls, Bookies, Cluster, Ledgers, Losses, LowLevel, Quotas, Rebalancing, Repairs
+from .derived import AdminCalls, Bookies, Cluster, Ledgers, Losses, LowLevel, Quotas, Rebalancing, Repairs, Tier
 
 
 def connect_admin(
@@ -72,6 +72,8 @@ class Admin(ClosedAtExit, AdminCalls):
         """Identifies, creates and tests the cluster."""
         self.quotas = Quotas(admin.quotas, thread)
         """Limits the rates of Kafka clients."""
+        self.tier = Tier(admin.tier, thread)
+        """Moves closed ledgers to a bucket in object storage, and back."""
         self.low_level = LowLevel(admin.low_level, thread)
         """Edits cookies and other raw metadata, as Java's admin shell does."""
 

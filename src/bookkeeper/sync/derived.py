@@ -12,6 +12,7 @@ from ..administration.low_level import LowLevel as AsyncLowLevel
 from ..administration.quotas import Quotas as AsyncQuotas
 from ..administration.rebalancing import Rebalancing as AsyncRebalancing
 from ..administration.repair import Repairs as AsyncRepairs
+from ..administration.tier import Tier as AsyncTier
 from .operations import Operations, blocking, iterating
 
 
@@ -92,6 +93,18 @@ class Cluster(Operations):
     create = blocking(AsyncCluster.create)
     upgrade = blocking(AsyncCluster.upgrade)
     test = blocking(AsyncCluster.test)
+
+
+class Tier(Operations):
+    """The blocking equivalent of `Admin.tier`. Each call also accepts `timeout`."""
+
+    status = blocking(AsyncTier.status)
+    topics_kept_local = blocking(AsyncTier.topics_kept_local)
+    enable = blocking(AsyncTier.enable)
+    flush = blocking(AsyncTier.flush)
+    verify = blocking(AsyncTier.verify)
+    claim = blocking(AsyncTier.claim)
+    disable = blocking(AsyncTier.disable)
 
 
 class Quotas(Operations):

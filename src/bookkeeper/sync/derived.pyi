@@ -14,9 +14,11 @@ from ..administration.losses import LossPlan
 from ..administration.progress import ProgressCallback, ignore
 from ..administration.rebalancing import RebalancePlan, RebalanceResult
 from ..administration.repair import RepairMark, RepairStatus
+from ..administration.tier import TierVerification
 from ..autorecovery.manual import LedgerOutcome
 from ..autorecovery.rebalancing.rebalancer import DEFAULT_RATE, DEFAULT_TOLERANCE
 from ..autorecovery.renames import Renamed
+from ..autorecovery.tiering.status import TierStatus
 from ..autorecovery.unrecoverable import Loss
 from ..metadata.api import BookieServiceInfo, CheckKind
 from ..restoring.report import RollForwardReport
@@ -254,6 +256,24 @@ class Cluster(Operations):
         timeout: float | None = None,
     ) -> int:
         """Write, verify and delete a ledger, and return its id. Raises `BookKeeperError` if a step fails."""
+
+class Tier(Operations):
+    def status(self, *, timeout: float | None = None) -> TierStatus | None:
+        """Return the servers' latest reports on the bucket, or None if the cluster has never had one."""
+    def topics_kept_local(self, *, timeout: float | None = None) -> tuple[str, ...]:
+        """Return the topics with `remote.storage.enable=false`, as `NAMESPACE/TOPIC`."""
+    def enable(self, url: str, *, upload_local_topics: bool = False, timeout: float | None = None) -> None:
+        """Upload all closed ledgers to `s3://BUCKET/PREFIX` or `file:///DIRECTORY` from now on. Idempotent."""
+    def flush(self, *, progress: ProgressCallback = ignore, timeout: float | None = None) -> int:
+        """Wait until every ledger that is closed now is uploaded, and return how many were not yet."""
+    def verify(self, *, progress: ProgressCallback = ignore, timeout: float | None = None) -> TierVerification:
+        """Download every upload, and check all checksums and digests. Check the result's `damaged`."""
+    def claim(self, *, force: bool = False, timeout: float | None = None) -> None:
+        """Make this cluster the bucket's owner. The bookies of any other cluster that owns it become read-only."""
+    def disable(
+        self, *, abandon: bool = False, progress: ProgressCallback = ignore, timeout: float | None = None
+    ) -> str | None:
+        """Copy all uploaded ledgers back to the bookies, and stop using the bucket. Its objects stay."""
 
 class Quotas(Operations):
     def list(self, *, namespace: str = "/streams", timeout: float | None = None) -> builtins.list[ClientQuota]:
