@@ -30,7 +30,9 @@ from ..config import BOOKIE_KEYS, ENVIRONMENT_PREFIXES, ServerConfiguration, Sto
 from ..errors import BookKeeperError, ConfigurationError
 from ..metadata import open_driver
 from ..metadata.api import MetadataDriver, Mode
+from ..metadata.cluster_state.bookie_records import cluster_directory
 from ..metadata.cluster_state.format_level import create_cluster
+from ..metadata.cluster_state.tier_config import StoredTierConfig, TierState
 from ..properties import escape
 from ..runtime import Runtime
 from ..runtime.ports import HOST, free_port, is_free
@@ -151,8 +153,11 @@ class LocalCluster:
         try:
             await driver.open(create=True)
             await create_cluster(driver)
+            tier = await StoredTierConfig(driver.tree, await cluster_directory(driver)).read()
         finally:
             await driver.close()
+        if tier is not None and tier.state is not TierState.DISABLED:  # autorecovery does the uploads
+            self.settings = {**self.settings, "autoRecoveryDaemonEnabled": "true"}
         for bookie in self.bookies:
             self._configure(bookie)
             self._spawn(bookie)

@@ -11,6 +11,8 @@ from types import TracebackType
 from typing import Self
 
 from .. import open_namespace
+from ..administration.admin import connect_admin
+from ..autorecovery.daemon import run_autorecovery
 from ..bookie.bookie import Bookie
 from ..client.client import connect
 from ..config import ServerConfiguration
@@ -18,6 +20,7 @@ from ..errors import IllegalOpError, IncorrectParameterError
 from ..metadata import open_driver
 from ..metadata.cluster_state.format_level import create_cluster
 from ..peers import open_peers
+from ..runtime import TaskScope
 from ..runtime.loop_thread import LoopThread
 from ..runtime.ports import HOST, free_port
 from ..runtime.real import RealRuntime
@@ -51,6 +54,7 @@ class EmbeddedCluster:
     - `settings`: bookie settings, by their names in `bk_server.conf`.
     - `brokers`: how many Kafka-protocol brokers to start on the namespace `/streams`. They need the `broker` extra.
     - `broker_settings`: their settings, such as `{"num.partitions": 3}`.
+    - `bucket`: whether to call `add_bucket` at the start.
 
     The data is in a temporary directory that `close` deletes. Settings files and `BK_*` variables are ignored.
     """
@@ -62,6 +66,7 @@ class EmbeddedCluster:
         settings: Mapping[str, object] | None = None,
         brokers: int = 0,
         broker_settings: Mapping[str, object] | None = None,
+        bucket: bool = False,
     ) -> None:
         if bookies < 1:
             raise IncorrectParameterError(f"a cluster needs at least 1 bookie, not {bookies}")
@@ -75,6 +80,8 @@ class EmbeddedCluster:
         self._broker_count = brokers
         self._broker_settings = {"group.initial.rebalance.delay.ms": 0, **(broker_settings or {})}
         self._brokers: dict[str, AsyncExitStack] = {}
+        self._wants_bucket = bucket
+        self._autorecovery: TaskScope | None = None
 
     @property
     def uri(self) -> str:
@@ -108,6 +115,8 @@ class EmbeddedCluster:
             self._resources.callback(self._thread.stop)
             self._thread.submit(self._initialise()).result()
             self._start([self._configure() for _ in range(self._count)])
+            if self._wants_bucket:
+                self.add_bucket()
             for _ in range(self._broker_count):
                 self.add_broker()
         except BaseException:
@@ -121,8 +130,11 @@ class EmbeddedCluster:
                 if self._thread is not None:
                     for broker in list(self._brokers):
                         self.stop_broker(broker)
+                    if self._autorecovery is not None:
+                        self._thread.submit(self._autorecovery.close()).result()
                     self._stop(list(self._running))
             finally:
+                self._autorecovery = None
                 self._thread = None
                 self._configs.clear()
 
@@ -141,6 +153,28 @@ class EmbeddedCluster:
     def add_bookie(self) -> BookieId:
         """Start one more bookie and return its id."""
         return self.start_bookie(self._configure())
+
+    def add_bucket(self) -> str:
+        """Enable tiering to a directory beside the cluster's data, and return its `file://` URL. Idempotent.
+
+        This also starts autorecovery, which uploads the ledgers, and repairs those of a stopped bookie. All bookies
+        must be running; otherwise it raises `UnsafeOperationError`.
+        """
+        thread = self._started()
+        directory = self._directory / "bucket"
+        directory.mkdir(exist_ok=True)
+        config = self._configs[self.bookies[0]]
+
+        async def enable() -> None:
+            if self._autorecovery is None:
+                runtime = RealRuntime()
+                self._autorecovery = TaskScope(runtime, "embedded autorecovery")
+                self._autorecovery.spawn(run_autorecovery(runtime, config, self.bookies[0]), name="autorecovery")
+            async with connect_admin(config=config) as admin:
+                await admin.tier.enable(directory.as_uri(), upload_local_topics=True)
+
+        thread.submit(enable()).result()
+        return directory.as_uri()
 
     def add_broker(self) -> str:
         """Start one more broker and return its address. Raises `ConfigurationError`."""

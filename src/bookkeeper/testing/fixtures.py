@@ -40,6 +40,12 @@ def bookkeeper_broker(bookkeeper_cluster: EmbeddedCluster) -> str:
     return bookkeeper_cluster.add_broker()
 
 
+@pytest.fixture
+def bookkeeper_bucket(bookkeeper_cluster: EmbeddedCluster) -> str:
+    """The `file://` URL of a bucket to which the cluster uploads its closed ledgers."""
+    return bookkeeper_cluster.add_bucket()
+
+
 @async_fixture  # type: ignore[untyped-decorator]
 async def bookkeeper_client(bookkeeper_cluster: EmbeddedCluster) -> AsyncIterator[BookKeeper]:
     """A connected asyncio client."""

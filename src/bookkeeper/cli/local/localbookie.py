@@ -1,4 +1,4 @@
-"""The `localbookie` command, which runs a local cluster with an optional broker, console and Spark."""
+"""The `localbookie` command, which runs a local cluster with an optional bucket, broker, console and Spark."""
 
 from __future__ import annotations
 
@@ -63,6 +63,10 @@ def localbookie(
     broker_port: Annotated[
         int | None, typer.Option(min=0, max=65535, help="The broker's port. Implies --broker. Default: 9092 if free.")
     ] = None,
+    bucket: Annotated[
+        str | None,
+        typer.Option(metavar="URL", help="Upload closed ledgers to file:///DIRECTORY. Implies --autorecovery."),
+    ] = None,
 ) -> None:
     """Run a cluster of bookies on this machine until it is stopped.
 
@@ -78,7 +82,7 @@ def localbookie(
             directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bookkeeper-")))
         chosen = directory
         key = "autoRecoveryDaemonEnabled"
-        settings = {key: "true" if autorecovery else os.environ.get(f"BK_{key}", "false")}
+        settings = {key: "true" if autorecovery or bucket is not None else os.environ.get(f"BK_{key}", "false")}
         with cli_errors():
             if tls or local_tls.enabled(chosen):
                 settings |= local_tls.bookie_settings(chosen)
@@ -86,6 +90,8 @@ def localbookie(
                 require_packages()
                 require_java()
             services = [_broker(broker_port)] if broker or broker_port is not None else []
+            if bucket is not None:
+                services.insert(0, _bucket(bucket))
         made = LocalSpark(chosen.absolute() / "spark", spark) if spark else None
         store = _store(chosen, zookeeper, etcd)
         make = partial(LocalCluster, directory=chosen, count=count, port_base=port_base, settings=settings, http=web)
@@ -97,6 +103,13 @@ def _broker(port: int | None) -> Service:
     from .broker import local_broker
 
     return partial(local_broker, port=port)
+
+
+def _bucket(url: str) -> Service:
+    """Import the administration only for a cluster with a bucket. Raises `ConfigurationError` for a wrong URL."""
+    from .bucket import bucket_directory, local_bucket
+
+    return partial(local_bucket, url=url, directory=bucket_directory(url))
 
 
 async def _local(
