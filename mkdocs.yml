@@ -103,6 +103,8 @@ nav:
       - docs/operate/revoke-profile.md
       - docs/operate/topics.md
       - docs/operate/retention.md
+      - docs/operate/object-storage.md
+      - docs/operate/disable-tiering.md
       - docs/operate/quotas.md
       - docs/operate/monitoring.md
       - docs/operate/console.md
@@ -122,6 +124,7 @@ nav:
       - docs/recover/disk.md
       - docs/recover/lost-majority.md
       - docs/recover/full-disks.md
+      - docs/recover/bucket.md
       - docs/recover/slow-bookie.md
       - docs/recover/lost-entries.md
       - docs/recover/damaged-files.md
