@@ -159,6 +159,8 @@ NOT_RUN = {
     "cluster install, cluster status, cluster invite, cluster move, cluster refill, cluster retire, cluster recover",
     "it needs nodes with join files, and reads no stream": "cluster replace-ca, profile create, profile list, "
     "profile revoke",
+    "it needs a bucket, and reads every ledger or none": "tier enable, tier status, tier flush, tier verify, "
+    "tier claim, tier disable",
     "it passes a join file, or creates an empty cluster": "prepare-container",
     "it measures the load that it generates itself": "bench write, bench read, bench tail, bench stream write, "
     "bench stream read, bench stream tail",

@@ -13,7 +13,7 @@ from ..autorecovery.tiering.status import TierStatus, read_status
 from ..errors import ConfigurationError, StalePlanError, UnsafeOperationError
 from ..metadata.cluster_state.bookie_records import cluster_directory
 from ..metadata.cluster_state.format_level import NO_LEVEL, raise_format_level
-from ..metadata.cluster_state.tier_config import TierState
+from ..metadata.cluster_state.tier_config import TierState as TierState
 from ..namespace.opening import open_namespace
 from ..streams.format_check import checked_format_level
 from ..streams.namespaces.discovery import find_namespaces

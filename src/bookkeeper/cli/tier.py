@@ -8,9 +8,9 @@ from typing import Annotated
 import typer
 
 from ..administration import Admin, TierStatus
+from ..administration.tier import TierState
 from ..doctor.checks.bucket import bucket_findings
 from ..doctor.wording import duration
-from ..metadata.cluster_state.tier_config import TierState
 from .options import Commands, ForceOption, JsonOption
 from .output import (
     EXIT_ERROR,

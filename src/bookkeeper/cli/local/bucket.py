@@ -8,8 +8,8 @@ from pathlib import Path
 from urllib.parse import unquote
 
 from ...administration.admin import connect_admin
+from ...administration.tier import TierState
 from ...errors import ConfigurationError
-from ...metadata.cluster_state.tier_config import TierState
 from ...processes.cluster import LocalCluster
 from ..settings import Sources
 
