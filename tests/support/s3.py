@@ -29,8 +29,8 @@ def client_environment(endpoint):
 
 
 @contextmanager
-def s3_server(directory):
-    """Yield the endpoint URL and an Arrow file system, once `BUCKET` accepts writes."""
+def s3_server(directory, volume_mb=16):
+    """Yield the endpoint URL and an Arrow file system, once `BUCKET` accepts writes. It has up to 32 volumes."""
     weed = require("weed")
     credentials = [{"accessKey": ACCESS_KEY, "secretKey": SECRET_KEY}]
     identity = {"name": "test", "credentials": credentials, "actions": ["Admin", "Read", "Write", "List"]}
@@ -42,7 +42,8 @@ def s3_server(directory):
         ports = {name: held.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for name in names}
     flags = [
         "-dir=.", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false", "-master.peers=none",
-        "-master.volumeSizeLimitMB=16", "-volume.max=32", "-volume.minFreeSpace=1MiB", "-filer.localSocket=filer.sock",
+        f"-master.volumeSizeLimitMB={volume_mb}", "-volume.max=32", "-volume.minFreeSpace=1MiB",
+        "-filer.localSocket=filer.sock",
         "-s3", "-s3.config=s3.json", "-s3.ip.bind=127.0.0.1", "-s3.localSocket=s3.sock", "-s3.port.iceberg=0",
         *(f"-{name}={port}" for name, port in ports.items()),
     ]  # fmt: skip

@@ -9,7 +9,7 @@ from bookkeeper.doctor.checks import run_checks
 from tests.integration import test_roles
 from tests.unit.doctor.test_doctor import CASES
 
-from . import test_acls, test_cluster, test_data, test_streams
+from . import test_acls, test_bucket, test_cluster, test_data, test_streams
 
 SOURCE = Path(bookkeeper.__file__).parent
 
@@ -19,6 +19,8 @@ WITHOUT_COMMAND = {
     "out-of-inodes", "rebalancing", "silent-bookies", "slow-bookies", "streams-unchecked", "too-few-bookies",
     "topics-pending", "disk-waiting", "acls-not-enforced", "entries-damaged", "no-headroom", "repair-needs-space",
     "backup-overdue", "backup-failing", "no-backup", "consumer-deletions-missed",
+    "bucket-failing", "bucket-damaged", "bucket-no-worker", "bucket-uploads-overdue", "bucket-deletions-stalled",
+    "bucket-disabling", "bucket-older-bookies",
     "etcd-one-member",  # tests/integration/test_joined_nodes.py starts further machines
     "etcd-member-down", "etcd-two-members",  # tests/integration/test_etcd_members.py follows their advice
     "etcd-filling", "etcd-full",  # tests/integration/test_etcd_space.py follows their advice
@@ -47,7 +49,7 @@ def constructions():
 
 
 def test_the_advice_of_every_finding_is_followed():
-    modules = test_acls, test_cluster, test_data, test_streams, test_roles
+    modules = test_acls, test_bucket, test_cluster, test_data, test_streams, test_roles
     tests = [each for module in modules for each in vars(module).values()]
     followed = {name for test in tests for name in getattr(test, "findings", ())}
     assert {name for name, _ in constructions()} - WITHOUT_COMMAND == followed

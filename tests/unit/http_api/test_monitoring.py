@@ -14,10 +14,12 @@ from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 
 from bookkeeper import open_namespace
 from bookkeeper.autorecovery import daemon
+from bookkeeper.autorecovery.tiering import switching
 from bookkeeper.broker import Broker, BrokerConfiguration
 from bookkeeper.broker.metrics import serve_metrics
 from bookkeeper.errors import ConfigurationError
 from bookkeeper.metadata.cluster_state.backup_status import BackupStatus, publish_status
+from bookkeeper.metadata.cluster_state.tier_config import Tuning
 from bookkeeper.runtime.ports import free_port
 from tests.support.bookie import bookie_config
 from tests.support.monitored import ONE_COPY, TWO_COPIES, fetch, findings, view
@@ -210,3 +212,21 @@ async def test_entry_logs_are_reported_once_a_pass_has_measured_them(monitored):
     await fetch(f"{node.url}/api/v1/bookie/gc", "PUT")
     await node.reports("bookie_ACTIVE_ENTRY_LOG_TOTAL", 3)
     assert (await node.metric("bookie_ACTIVE_ENTRY_LOG_SPACE_BYTES"))[0] >= 90_000
+
+
+async def test_a_bucket_shows_in_the_gauges_and_the_console(monitored, tmp_path, monkeypatch):
+    monkeypatch.setattr(switching, "SETTLE_SECONDS", 0)
+    node = await monitored.bookie("b1", autoRecoveryDaemonEnabled=True)
+    client, url = await monitored.client(), await monitored.console()
+    await node.reports("cluster_repair_enabled", 1)
+    assert not await node.metric("cluster_bucket_workers")
+    assert (await view(f"{url}api/cluster"))["tier"] is None
+
+    (bucket := tmp_path / "bucket").mkdir()
+    await switching.enable(client.context.driver.unwrapped, client, bucket.as_uri(), Tuning(round_seconds=0.1))
+    async with client.create_ledger(**ONE_COPY) as ledger:
+        await ledger.append(bytes(1000))
+    await node.reports("cluster_bucket_uploaded_bytes", 1000)
+    for name in re.findall(r"cluster_bucket_\w+", (MONITORING / "alerts.yml").read_text()):
+        assert await node.metric(name), name
+    await view(f"{url}api/cluster", lambda data: data["tier"] and data["tier"]["uploaded_bytes"] == 1000)

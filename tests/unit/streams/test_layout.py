@@ -116,3 +116,11 @@ async def test_every_record_in_use_is_declared(k):
         if data and level == row.depth and row.format is Format.DECIMAL:
             assert data.isdigit(), path
     assert len(used) >= 22
+
+
+@pytest.mark.parametrize("name", ["tier", "tier-bookies", "tier-bookies/report-1", "tier-workers/report-1"])
+def test_a_writer_reads_but_cannot_change_the_records_of_the_bucket(name):
+    key = record_key(f"/.restore/instance/{name}")
+    assert not any(may(kind, each) for kind in ("put", "delete") for each in (key, f"{key}/"))
+    assert not PRIVATE.search(etcd_key(key))
+    assert not SECRET.search(etcd_key(key))
