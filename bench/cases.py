@@ -118,6 +118,11 @@ CASES = {
     ),
     "aged": Case("aged", "operations on year-old streams against new ones", {"pairs": 5, "days": 365, "scale": 1.0}),
     "compaction": Case("compaction", "compacting a keyed stream, and reading it", {"scale": 1.0}),
+    "tiering": Case(
+        "tiering",
+        "uploads, cold reads and repair with a bucket, against local disks (needs SeaweedFS)",
+        {"pairs": 3, "seconds": 10.0, "scale": 1.0},
+    ),
     "readers": Case(
         "readers",
         "CPU time of Python, Fetch and Spark reads, and of a search by time",

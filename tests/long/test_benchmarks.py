@@ -39,6 +39,7 @@ ARGUMENTS = {
     "scale": "--entries 4000 --segments 10 --seconds 0.5",
     "aged": "--days 1 --pairs 1 --scale 0.002",
     "compaction": "--scale 0.002",
+    "tiering": f"{SHORT} --scale 0.01",
     "readers": f"--pairs 1 --scale 0.01 {BASELINE}",
     "kafka": f"{SHORT} --warm 2",
     "sharing": f"{SHORT} --warm 2 --scale 0.02",

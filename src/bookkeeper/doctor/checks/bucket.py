@@ -110,8 +110,8 @@ def older_bookies(snapshot: Snapshot) -> Finding | None:
         "bucket-older-bookies",
         Severity.DANGER,
         f"Java or an earlier release runs on {listed(older)}, and cannot serve the entries that only the bucket has. "
-        "No bookie evicts meanwhile",
-        "run this release there again. Tiering must be disabled first (see docs/operate/disable-tiering.md)",
+        "Ledgers with a copy there are not evicted",
+        "run this release there, or first disable tiering (see docs/operate/disable-tiering.md)",
     )
 
 
