@@ -22,7 +22,6 @@ from ..errors import (
     NotFoundError,
     UnsafeOperationError,
 )
-from ..metadata.cluster_state.tier_record import is_tiered
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..runtime import Runtime
 from ..types import BookieId
@@ -259,8 +258,7 @@ def obstacle(
             continue
         for start in range(len(ensemble)):
             holders = {*(ensemble * 2)[start : start + ledger.write_quorum]}
-            loses_all_copies = holders.isdisjoint(running) and not holders.isdisjoint(leaving)
-            if loses_all_copies and not is_tiered(ledger):
+            if holders.isdisjoint(running) and not holders.isdisjoint(leaving):
                 return f"would lose entries: start one of {', '.join(sorted(holders))}, or see `bookkeeper losses`"
         if len({*targets} - {*ensemble}) < sum(each in leaving for each in ensemble):
             return f"would lack bookies for its ensemble of {len(ensemble)}: first start or invite another machine"
