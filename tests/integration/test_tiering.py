@@ -17,6 +17,7 @@ import bookkeeper.sync
 from bookkeeper import ConfigurationError, UnsafeOperationError
 from bookkeeper.administration import tier
 from bookkeeper.autorecovery.tiering import switching
+from bookkeeper.bookie.file_names import TIER_BAR
 from bookkeeper.cli.app import app
 from bookkeeper.cli.session import driver_of
 from bookkeeper.metadata.cluster_state import format_level
@@ -86,17 +87,25 @@ async def test_a_ledger_moves_to_the_bucket_and_back(tmp_path):
             await tune(driver, local_seconds=0)
         await status_when(uri, lambda status: not status["cached_bytes"])
 
+    conf = tmp_path / "cluster/b1/bk_server.conf"
+    assert "tier disable" in (await command("config", "check", "--java", "--conf", conf, code=1)).stdout
+    assert "tier disable" in (await command("disks", "unpack-fences", "--conf", conf, code=1)).stderr
+
     async with localbookie(tmp_path / "cluster"):  # autorecovery runs without the option too
         assert await read(uri, ledger_id) == ENTRIES
         assert "verified 1 ledger" in (await command("tier", "verify", "--uri", uri)).stdout
         await status_when(uri, lambda status: status["is_complete"])
         assert "uploaded: 1 ledger with 400" in (await command("tier", "status", "--uri", uri)).stdout
-        assert f"{bucket.as_uri()} holds" in (await command("doctor", "--uri", uri)).stdout
+        diagnosis = (await command("doctor", "--uri", uri, code=1)).stdout  # one bookie is too few
+        assert f"{bucket.as_uri()} holds" in diagnosis
+        assert "[bucket-" not in diagnosis
 
         assert "The objects stay" in (await command("tier", "disable", "--uri", uri)).stdout
         bucket.rename(tmp_path / "gone")
         assert await read(uri, ledger_id) == ENTRIES
-        assert "tier" not in json.loads((await command("doctor", "--json", "--uri", uri)).stdout)
+        assert "tier" not in json.loads((await command("doctor", "--json", "--uri", uri, code=1)).stdout)
+        await until(lambda: not [*conf.parent.rglob(TIER_BAR)], "the bookie notices", pause=0.05)
+    await command("disks", "unpack-fences", "--conf", conf)
 
 
 async def test_localbookie_refuses_a_wrong_bucket_before_it_starts(tmp_path):
@@ -120,7 +129,7 @@ async def test_verify_fails_for_damage_which_the_cluster_then_repairs(cluster):
     uri, url = cluster.uri, cluster.add_bucket()
     ledger_id = await write(uri)
     await command("tier", "flush", "--uri", uri)
-    (part,) = Path(url.removeprefix("file://")).glob("ledgers/*/*.0")
+    (part,) = (path for path in Path(url.removeprefix("file://")).glob("ledgers/*/*") if path.suffix != ".index")
     part.write_bytes(bytes(part.stat().st_size))
 
     failed = await command("tier", "verify", "--json", "--uri", uri, code=1)

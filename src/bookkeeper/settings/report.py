@@ -28,6 +28,7 @@ from ..runtime import Runtime
 from ..security.exposure import ALLOW_UNAUTHENTICATED
 from ..tls_files import implied_settings
 from ..types import BookieId
+from .bucket_use import NEEDS_BUCKET, needs_bucket
 from .changed_defaults import changed_defaults, changed_http_defaults
 from .compatibility import check_data_is_not_elsewhere, differences_from_java, has_cookie, likely_mistakes
 from .descriptions import descriptions
@@ -235,6 +236,8 @@ def _check_directories(runtime: Runtime, config: ServerConfiguration, report: Re
             verify(expected, found, superset=config.allowStorageExpansion)
         elif has_cookie(root):
             report.java_obstacles.append(f"{root} is used with --instances: give each instance its own file")
+    if needs_bucket(runtime.files, config):
+        report.java_obstacles.append(NEEDS_BUCKET)
     if has_packed_fences(runtime.files, config):
         report.java_obstacles.append(
             "Java cannot read this bookie's packed fences: run `bookkeeper disks unpack-fences`"

@@ -7,7 +7,9 @@ from typing import Annotated
 import typer
 
 from ....bookie.offline import unpacking
+from ....errors import UnsafeOperationError
 from ....runtime import Runtime
+from ....settings.bucket_use import NEEDS_BUCKET, needs_bucket
 from ...options import JsonOption
 from ...output import counted, print_json
 from ...settings import ConfOption
@@ -36,6 +38,8 @@ def unpack_fences(conf: ConfOption = None, no_index_files: NoFilesOption = False
         async with open_bookie(runtime, config) as bookie, progress_line("unpacking") as progress:
             await bookie.check_stopped()
             bookie.check_directories(runtime)
+            if needs_bucket(runtime.files, config):  # the packed fences are all that keeps Java from starting
+                raise UnsafeOperationError(NEEDS_BUCKET)
             return await unpacking.unpack_fences(runtime, config, progress, index_files=not no_index_files)
 
     count = execute_exclusively(config, work)
