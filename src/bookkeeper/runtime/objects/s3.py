@@ -16,7 +16,7 @@ from obstore.store import S3Store
 
 from ...errors import BucketUnavailable, NoSuchObject, ObjectChanged
 from ..aws import S3Bucket
-from .api import ObjectInfo, ObjectStore, VersionedObject
+from ..object_store import ObjectInfo, ObjectStore, VersionedObject
 from .s3_errors import explain, response_code, response_status
 
 PAGE_OBJECTS = 1000
