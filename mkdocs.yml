@@ -225,5 +225,6 @@ nav:
       - docs/spec/autorecovery-admin.md
       - docs/spec/streams.md
       - docs/spec/broker.md
+      - docs/spec/tiering.md
       - docs/spec/kafka-differences.md
       - docs/spec/safety.md
