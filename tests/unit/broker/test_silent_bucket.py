@@ -90,5 +90,5 @@ async def test_a_reader_that_skips_lost_records_does_not_skip_busy_ones(k, monke
     await k.create(segment_bytes=1024)
     cut_off(monkeypatch, (await write_segments(k, 2))[:1], REFUSED)
     with pytest.raises(BKError):
-        async with k.ns.open_reader("t/0", skip_lost=True) as reader:
+        async with k.ns.open_reader("t/0", skip_lost=True, tail=False) as reader:
             await anext(aiter(reader))
