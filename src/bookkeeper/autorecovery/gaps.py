@@ -45,10 +45,12 @@ class GapFinder:
         return self._lists[bookie]
 
     async def _request_list(self, bookie: BookieId) -> Availability | None:
+        # With an upload, reads cannot show what a bookie holds, so its list is needed even if it may have lost entries.
+        has_upload = tier_record(self._replicas.metadata) is not None
         with suppress(TimeoutError):
             for _ in range(LIST_ATTEMPTS):
                 async with asyncio.timeout(LIST_SECONDS):
-                    if (listed := await self._replicas.listed(bookie)) is not None:
+                    if (listed := await self._replicas.listed(bookie, in_limbo=has_upload)) is not None:
                         return listed
         return None
 
