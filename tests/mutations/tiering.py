@@ -1,14 +1,17 @@
-"""Removes each condition of a deletion in the bucket (TI-6)."""
+"""Removes each condition of an eviction (TI-2), and of a deletion in the bucket (TI-6)."""
 
 from bookkeeper.autorecovery.tiering import sweep
 from bookkeeper.autorecovery.tiering.sweep import Sweep
+from bookkeeper.bookie.storage.storage import LedgerStorage
+from bookkeeper.bookie.tier.eviction import Evictor
 from bookkeeper.bucket import keys
 from bookkeeper.bucket.owner import Owner
 from bookkeeper.metadata.cluster_state.restores import RestoreRecords
+from tests.simulation import test_tiered_bookies as bookies
 from tests.simulation import test_tiering as scenarios
 
 from .registry import mutation, returning
-from .searches import Script
+from .searches import BrokerScript, Script
 
 NEEDED = "which ledger .* needs"
 EARLY = "too early"
@@ -78,3 +81,37 @@ def a_report_proves_that_its_bookie_runs(monkeypatch):
 @mutation(script(scenarios.an_exact_copy_that_wins_the_bucket_deletes_nothing, NEEDED))
 def a_sweep_ignores_a_contest(monkeypatch):
     monkeypatch.setattr(Owner, "is_contested", returning(False))
+
+
+def case(test, **arguments):
+    return BrokerScript(test, AssertionError, limit=1, **arguments)
+
+
+def hindered(hinder):
+    return case(bookies.test_ti_2_nothing_is_evicted_while_a_condition_fails, hinder=hinder)
+
+
+def without(condition, replacement):
+    return lambda monkeypatch: monkeypatch.setattr(Evictor, condition, replacement)
+
+
+for condition, replacement, search in (
+    ("_has_complete_upload", returning(True), hindered(bookies.lose_a_part)),
+    ("_members_support_tiering", returning(True), hindered(bookies.run_an_older_member)),
+    ("_owns_bucket", returning(True), hindered(bookies.let_a_copy_write_head)),
+    ("_has_marker", lambda _: True, hindered(bookies.lack_the_marker)),
+    ("_is_still_tiered", returning(True), case(bookies.test_ti_2_a_pin_just_before_the_fresh_read_keeps_the_ledger)),
+    ("_guard_allows", returning(True), hindered(bookies.hold_collection)),
+    ("_is_not_kept", lambda *_: True, hindered(bookies.suspect_a_restore)),
+    (
+        "_is_unchanged",
+        lambda *_: True,
+        case(bookies.test_ti_2_an_entry_that_arrives_after_the_fresh_read_keeps_the_ledger),
+    ),
+):
+    mutation(search, name=f"eviction_ignores{condition}")(without(condition, replacement))
+
+
+@mutation(case(bookies.test_ti_2_the_fence_and_the_end_outlast_a_crash_and_a_recovery_add_is_stored, engine=bookies.DB))
+def an_eviction_does_not_sync_its_fence(monkeypatch):
+    monkeypatch.setattr(LedgerStorage, "flush_fences", returning(None))

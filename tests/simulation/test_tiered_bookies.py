@@ -8,6 +8,8 @@ import pytest
 from bookkeeper.bookie.file_names import TIER_BAR, TIER_MARKER
 from bookkeeper.bookie.host import identity
 from bookkeeper.bookie.storage.engines import DB, SORTED
+from bookkeeper.bookie.storage.gc.store_guard import StoreGuard
+from bookkeeper.bookie.tier import link
 from bookkeeper.bookie.tier.eviction import Evictor
 from bookkeeper.bucket import keys
 from bookkeeper.bucket.head import HEAD_FORMAT
@@ -201,8 +203,31 @@ async def hold_collection(s, _ledger_id, _monkeypatch):
     await s.do(records.suspend_gc(Hold("restored", 1)))
 
 
+async def lack_the_marker(s, _ledger_id, monkeypatch):
+    monkeypatch.setattr(
+        link, "write_marker", lambda _, directories, __: dict.fromkeys(directories.all, OSError("full"))
+    )
+    await s.configure(tuning=replace(KEEPING, sweep_seconds=1e6))
+    for bookie in s.cluster.bookies.values():
+        bookie.parts.bucket_link.saved_marker = None
+
+
+async def suspect_a_restore(s, _ledger_id, monkeypatch):
+    monkeypatch.setattr(StoreGuard, "keeps", lambda *_: True)
+
+
 @pytest.mark.parametrize(
-    "hinder", [pin, lose_a_part, run_an_older_member, let_a_copy_write_head, lose_the_ownership, hold_collection]
+    "hinder",
+    [
+        pin,
+        lose_a_part,
+        run_an_older_member,
+        let_a_copy_write_head,
+        lose_the_ownership,
+        hold_collection,
+        lack_the_marker,
+        suspect_a_restore,
+    ],
 )
 def test_ti_2_nothing_is_evicted_while_a_condition_fails(hinder, monkeypatch):
     async def script(s):
@@ -235,6 +260,30 @@ def test_ti_2_a_pin_just_before_the_fresh_read_keeps_the_ledger(monkeypatch):
         assert s.holders(ledger_id) == ["b1"]
 
     monkeypatch.setattr(Evictor, "_make_fences_durable", pause)
+    Tiered(1).play(script)
+
+
+def test_ti_2_an_entry_that_arrives_after_the_fresh_read_keeps_the_ledger(monkeypatch):
+    copied = asyncio.Event()
+    deciding = []
+    allows = Evictor._guard_allows
+
+    async def pause(self):
+        deciding.append(self)
+        await copied.wait()
+        return await allows(self)
+
+    async def script(s):
+        ledger_id = await s.uploaded(quorums=(1, 1, 1))
+        await until(lambda: deciding)
+        await s.retain(ledger_id, pinned=True)
+        key = s.cluster.bookies["b1"].storage.master_key(ledger_id)
+        assert await s.status("b1", add(ledger_id, 7, master_key=key, flags=m.Flags.RECOVERY_ADD)) is Status.EOK
+        copied.set()
+        await asyncio.sleep(SEVERAL_ROUNDS)
+        assert s.holders(ledger_id) == ["b1"]
+
+    monkeypatch.setattr(Evictor, "_guard_allows", pause)
     Tiered(1).play(script)
 
 
