@@ -112,6 +112,6 @@ for condition, replacement, search in (
     mutation(search, name=f"eviction_ignores{condition}")(without(condition, replacement))
 
 
-@mutation(case(bookies.test_ti_2_the_fence_and_the_end_outlast_a_crash_and_a_recovery_add_is_stored, engine=bookies.DB))
+@mutation(case(bookies.test_ti_2_the_fence_is_durable_before_the_entries_are_dropped))
 def an_eviction_does_not_sync_its_fence(monkeypatch):
     monkeypatch.setattr(LedgerStorage, "flush_fences", returning(None))

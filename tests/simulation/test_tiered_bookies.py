@@ -204,12 +204,8 @@ async def hold_collection(s, _ledger_id, _monkeypatch):
 
 
 async def lack_the_marker(s, _ledger_id, monkeypatch):
-    monkeypatch.setattr(
-        link, "write_marker", lambda _, directories, __: dict.fromkeys(directories.all, OSError("full"))
-    )
-    await s.configure(tuning=replace(KEEPING, sweep_seconds=1e6))
-    for bookie in s.cluster.bookies.values():
-        bookie.parts.bucket_link.saved_marker = None
+    monkeypatch.setattr(link, "write_marker", lambda _, directories, __: dict.fromkeys(directories.all, OSError()))
+    await s.configure(tuning=replace(KEEPING, sweep_seconds=1e6))  # so that the marker must change
 
 
 async def suspect_a_restore(s, _ledger_id, monkeypatch):
@@ -284,6 +280,22 @@ def test_ti_2_an_entry_that_arrives_after_the_fresh_read_keeps_the_ledger(monkey
         assert s.holders(ledger_id) == ["b1"]
 
     monkeypatch.setattr(Evictor, "_guard_allows", pause)
+    Tiered(1).play(script)
+
+
+def test_ti_2_the_fence_is_durable_before_the_entries_are_dropped(monkeypatch):
+    async def power_off(self, _candidates):
+        self._runtime.incarnation.machine.power_off()
+        return []
+
+    async def script(s):
+        ledger_id = await s.uploaded(quorums=(1, 1, 1))
+        await until(lambda: not s.cluster.is_up("b1"))
+        s.bucket.faults.is_down = True  # so that no further eviction begins
+        assert await s.cluster.start_bookie("b1")
+        assert s.cluster.bookies["b1"].storage.closed_at(ledger_id) == 99
+
+    monkeypatch.setattr(Evictor, "_decide_and_drop", power_off)
     Tiered(1).play(script)
 
 
