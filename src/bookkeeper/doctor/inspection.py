@@ -6,11 +6,12 @@ import asyncio
 from collections.abc import Callable
 from contextlib import aclosing, suppress
 
+from ..autorecovery.tiering import status as tier_status
 from ..bookie.host.health import read_health
 from ..client.client import BookKeeper
 from ..client.clocks import local_offset, read_clocks
 from ..client.context import Placement
-from ..client.placement.usage import outlined_size, replica_sizes, unconfined_outline
+from ..client.placement.usage import outlined_size, required_sizes, unconfined_outline
 from ..errors import BKError, ClientClosedError, CorruptMetadata, NoSuchBookie, NotInitialized, SecurityError
 from ..metadata.api import MetadataDriver, Mode
 from ..metadata.cluster_state.backup_status import read_backup_summary
@@ -20,6 +21,7 @@ from ..metadata.cluster_state.observations import Observations, demoted_in
 from ..metadata.cluster_state.profile_list import StoredProfiles
 from ..metadata.cluster_state.rebalance_status import read_status
 from ..metadata.cluster_state.restores import RestoreRecords
+from ..metadata.cluster_state.tier_config import TierState
 from ..metadata.formats.ledger import Outline
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..metadata.members import HasMembers
@@ -29,7 +31,7 @@ from ..metadata.uri import gateway_port
 from ..types import BookieId
 from .gateways import failing_gateways
 from .misplacement import Misplacement
-from .replicas import replicas_left
+from .replicas import awaits_new_member, replicas_left
 from .snapshot import LedgerStats, Probe, Snapshot
 
 PROGRESS_LEDGERS = 100
@@ -85,6 +87,7 @@ async def inspect_status(client: BookKeeper) -> Snapshot:
     snapshot.refilling = frozenset(await BookieRecords(driver).refilling())
     snapshot.restore = await RestoreRecords(driver, await driver.admin.instance_id()).status()
     snapshot.backups = await read_backup_summary(driver, snapshot.now_ms)
+    snapshot.tier = await inspect_tier(driver, snapshot.now_ms)
     snapshot.rebalance, snapshot.rebalancing = await read_status(driver)
     for bookie in snapshot.bookies:
         with suppress(NoSuchBookie, CorruptMetadata):
@@ -93,6 +96,12 @@ async def inspect_status(client: BookKeeper) -> Snapshot:
         port = gateway_port(snapshot.members.addresses[0])
         snapshot.gateways = await failing_gateways(client, port, snapshot.services.values())
     return snapshot
+
+
+async def inspect_tier(driver: MetadataDriver, now_ms: int) -> tier_status.TierStatus | None:
+    """Return the state of the bucket, or None if the cluster has never had one or has disabled it."""
+    status = await tier_status.read_status(driver, now_ms)
+    return None if status is None or status.state == TierState.DISABLED else status
 
 
 async def inspect_repair_queue(driver: MetadataDriver, snapshot: Snapshot) -> None:
@@ -200,7 +209,7 @@ def classify(
         return
     replicas = replicas_left(record, available)
     ledgers.bookies.update(*record.ensembles.values())
-    for ensemble, size in zip(record.ensembles.values(), replica_sizes(record), strict=True):
+    for ensemble, size in zip(record.ensembles.values(), required_sizes(record), strict=True):
         for bookie in ensemble:
             ledgers.stored[bookie] += size
     ledgers.newest_width = record.ensemble_size
@@ -217,3 +226,5 @@ def classify(
         ledgers.unreadable.add(ledger_id)
     elif replicas.fewest < record.write_quorum:
         (ledgers.last_copy if replicas.fewest == 1 else ledgers.under_replicated).add(ledger_id)
+    elif awaits_new_member(record, available):
+        ledgers.under_replicated.add(ledger_id)

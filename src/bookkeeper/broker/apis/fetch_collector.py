@@ -4,6 +4,8 @@ A fetch runs in rounds. Each takes what the tail cache has for every partition, 
 concurrently, and adds the results in the request's order. If the response then lacks `min_bytes`, the fetch waits for
 a partition to change. As in Kafka, only the first batch of the response may exceed a size limit.
 
+A slow read continues in the background, and changes its partition when it ends (spec broker §3.7).
+
 The memory for responses has a reserve for consumers at the tail of a log, so they do not wait for those with a backlog
 (spec broker §7.2).
 """
@@ -58,6 +60,9 @@ MAX_CACHED_BATCHES = 16_384
 
 OPEN_SECONDS = 2.0
 """A fetch without records waits for a partition that was opened less than this ago, even beyond `max_wait_ms`."""
+
+READ_SECONDS = 0.5
+"""How long a round waits for its reads, whatever `max_wait_ms` is. Kafka waits as long for its remote storage."""
 
 SHORTEST_WAIT = 0.001
 """The resolution of the event loop's timers."""
@@ -121,6 +126,7 @@ class FetchCollector:
         self._read_committed = request.body["isolation_level"] == READ_COMMITTED
 
         # The size of the response.
+        self._max_bytes = request.body["max_bytes"]
         self._min_bytes = request.body["min_bytes"]
         """Drops to 0 once the response should not wait for more, because available records did not fit."""
         quota_limit = request.account.max_fetch_bytes(request.max_response_bytes)
@@ -137,6 +143,8 @@ class FetchCollector:
         """The bytes set aside for reads from the bookies."""
         self._overbooking = 1
         """Concurrent reads may reserve this multiple of the room. It grows while partitions turn out to have little."""
+        self._reads_until = 0.0
+        """When the round stops waiting for its reads."""
         self._first_needs_read = False
         """Whether a partition has missed the cache while the response was empty. See `_add_cached`."""
 
@@ -284,6 +292,7 @@ class FetchCollector:
         unfinished = list(self.fetches.values())
         needs_read = await paced(self._add_cached, unfinished)
         to_read = list(compress(unfinished, needs_read))
+        self._reads_until = self._now() + READ_SECONDS
         while to_read:
             to_read = await self._read_pass(to_read, unfinished)
             unfinished = to_read  # the others have nothing more to add in this round
@@ -410,13 +419,15 @@ class FetchCollector:
             if limit <= 0:
                 return False
             if fetch.offset < self._readable_end(partition):
-                fetch.read = await self._read_bookies(partition, fetch.offset, limit)
+                fetch.read = await self._read_bookies(fetch, partition, limit)
         except BookKeeperError as error:
             await self._fail_read(fetch, partition, error)
         return True
 
-    async def _read_bookies(self, partition: Partition, offset: int, limit: int) -> Batches:
+    async def _read_bookies(self, fetch: PartitionFetch, partition: Partition, limit: int) -> Batches | None:
         """Read up to `limit` bytes of batches, and keep their size reserved until `_add_read` takes them.
+
+        Return None if the read is slow. It then continues in the background, for a later fetch.
 
         While the read runs, its size is unknown, so it reserves `limit`. It can exceed that by one entry, which is
         charged to the memory pool but takes no room in the response.
@@ -428,12 +439,26 @@ class FetchCollector:
             stable=partition.stable.offset if self._read_committed else None,
             markers=self._version >= FIRST_VERSION_WITH_MARKERS,
         )
+        offset = fetch.offset
+        # All that a later fetch must have in common with this one, to get the result of its read.
+        client_limits = fetch.slot.wanted["partition_max_bytes"], self._max_bytes
+        key = offset, client_limits, self._version, self._read_committed
+        may_be_first = not self._size and not self._reserved
+        if partition.slow_reads.result_bytes(key) > limit and not may_be_first:
+            self._min_bytes = 0  # the result is left for the next fetch
+            return None
+
+        async def read_batches() -> Batches:
+            with partition.reads.request():  # lets the partition report an outage if its reads keep failing or hang
+                return await partition.reader.read(offset, options)
+
         self._pool.take(ENTRY_BYTES)
         self._reserve(limit)
         try:
-            with partition.reads.request():  # lets the partition report an outage if its reads keep failing or hang
-                read = await partition.reader.read(offset, options)
-            self._reserve(sum(map(len, read.batches)))  # the real size, which replaces `limit`
+            patience = self._reads_until - self._now()
+            read = await partition.slow_reads.read(key, read_batches, max_bytes=limit, patience=patience)
+            if read is not None:
+                self._reserve(sum(map(len, read.batches)))  # the real size, which replaces `limit`
             return read
         finally:
             self._pool.release(ENTRY_BYTES)
