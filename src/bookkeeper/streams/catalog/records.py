@@ -33,13 +33,13 @@ async def create_if_missing(tree: RecordTree, path: str, data: bytes = b"") -> N
 
 
 async def create_new(tree: RecordTree, path: str, data: bytes) -> bool:
-    """Create a record, and its directory if necessary. Return whether the directory was missing.
+    """Create a record, and its directory if necessary. Raises `RecordExists` if the record exists already.
 
-    This usually takes one request. Raises `RecordExists` if the record exists already.
+    Return whether the directory was missing, for a caller that has extra work to do once for each new directory.
     """
     try:
         await tree.create(path, data)
-    except NoSuchRecord:
+    except NoSuchRecord:  # the directory is missing; not checking that first usually saves a request
         await create_if_missing(tree, parent_of(path))
         await tree.create(path, data)
         return True

@@ -47,10 +47,12 @@ def release(tx: TreeTransaction, namespace: str, ledger: ReleasedLedger) -> None
 async def delete_released(ledgers: StreamLedgers, namespace: str, released: Sequence[ReleasedLedger]) -> list[str]:
     """Delete ledgers whose release is committed. Return the paths of their tracking records, for the caller to delete.
 
-    A restore defers the deletion of ledgers. Their records must then stay, and are not returned.
+    While a restore rolls forward, `ledgers` only notes the deletions for later. The ledgers then still need their
+    tracking records, so those paths are not returned.
     """
 
     async def delete(ledger: ReleasedLedger) -> bool:
+        """Return True if the ledger is gone, and False if its deletion is deferred."""
         return await ledgers.delete_released(ledger.ledger_id, ledger.creator_id, ledger.version)
 
     outcomes = await gather_bounded(delete, released, AT_ONCE)

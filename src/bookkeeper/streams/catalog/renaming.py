@@ -46,7 +46,8 @@ class Renaming:
         Raises `StreamNotFoundError`, `StreamExistsError`, and `LockError` if another client uses the stream.
         """
         await self._move_stream()
-        # The old name's directories may be empty now. But after renaming `a` to `a/b`, they hold the new stream.
+        # Delete the directory `<namespace>/<old name>` and its ancestors, as far as they are empty now. After renaming
+        # `a` to `a/b` none is, because they hold the new stream.
         is_nested_in_old_name = self._target.top.startswith(f"{self._source.top}/")
         if not is_nested_in_old_name:
             await drop_name(self._tree, self._source)
@@ -112,7 +113,10 @@ class Renaming:
         return False
 
     async def _begin_rename(self, tx: TreeTransaction) -> None:
-        """Make the changes of every rename's first transaction. Raises `StreamExistsError` if the new name is taken."""
+        """Start a rename, in its first transaction: give up the old name, and check the new one. Moves nothing.
+
+        Raises `StreamNotFoundError` if the old stream is missing, and `StreamExistsError` if the new name is taken.
+        """
         stream = await load_stream(self._tree, self._source)
         if await tx.get(self._target.root) is not None:
             raise StreamExistsError(f"stream {self._target.name} already exists")
@@ -130,10 +134,12 @@ class Renaming:
             tx.make(self._target.reused)  # a stream with this record tags its new segments
 
     async def _end_incarnation(self, tx: TreeTransaction, incarnation: int) -> None:
-        """Delete the records whose paths have the old stream's incarnation, since the renamed stream gets a new one.
+        """Delete the old stream's truncation mark, which fails the truncations and compactions that are in flight.
 
-        Deleting the truncation mark fails the truncations and compactions that are in flight. The index of offloaded
-        segments can have children, and is left to maintenance (`stale_records`).
+        The mark is not moved, because it belongs to one incarnation and the renamed stream gets a new one. Segments
+        that are flagged as truncated stay so.
+
+        The offload index belongs to an incarnation too, but can have children. It is left to maintenance's sweep.
         """
         for path, directory in self._source.external_records(incarnation).items():
             if directory.scope is layout.Scope.INCARNATION and not directory.has_nested_children:
@@ -172,7 +178,8 @@ class Renaming:
         """Store the new stream's counterpart of the old stream's record at `path`."""
         new_path = self._target.root + path.removeprefix(self._source.root)
         if path == self._source.root:
-            # The root's write id is the stream's incarnation, so a root that `_begin_steps` has created is left alone.
+            # Unlike `put`, `make` leaves alone a root that `_begin_steps` has created. Writing it again would change
+            # the stream's incarnation, which is the id of the store's transaction that wrote the root.
             tx.make(new_path, data)
         elif path == self._source.version:
             tx.put(new_path, LAYOUT_VERSION)  # after a rename in steps, this lets clients in again

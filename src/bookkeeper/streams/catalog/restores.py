@@ -42,7 +42,10 @@ async def create_records(tree: RecordTree, records: Mapping[str, bytes]) -> None
 
 
 async def restore_binding(tree: RecordTree, namespace: str, binding: bytes, instance_id: str) -> None:
-    """Bind a namespace that the backup lacks to the restored cluster."""
+    """Bind a namespace that the backup lacks to the restored cluster.
+
+    `binding` is that cluster's encoded address. Its `instance_id` is stored too, in a child of the namespace's record.
+    """
 
     async def store(tx: TreeTransaction) -> None:
         tx.put(layout.CLUSTER.below(namespace), instance_id.encode())
@@ -57,7 +60,11 @@ async def request_rebuild_of_transactions(tree: RecordTree, namespace: str) -> N
 
 
 async def evict_clients(tree: RecordTree, paths: LogPaths, guard: Check) -> None:
-    """Remove all members of a stream's locks. Readers do not wait for a restore, and must not hold it up."""
+    """Remove all members of a stream's locks, so that the restore can delete the stream.
+
+    Readers do not wait for a restore, so one may hold a lock, and a stream that is in use cannot be deleted.
+    `guard` keeps a late call from evicting the clients of a stream that has been given this name since.
+    """
 
     async def evict(tx: TreeTransaction) -> None:
         require_guard(tx, guard)
@@ -85,9 +92,10 @@ def replace_segments(
 ) -> None:
     """Delete segment records, and store consecutive completed segments instead, in pages or each in its own record.
 
-    `as_pages` is for segments that are compacted, or that were in a page. A new record may have an old one's name, so
-    this uses `tx.include`, which keeps the deletions before the creations.
+    Set `as_pages` if the segments were in a page before, or are compacted: those are stored only in pages.
     """
+    # A new record may have an old one's name. `tx.include` commits the deletion and then the creation, whereas
+    # `tx.delete` and `tx.put` of one path would merge into an update.
     for name in old_names:
         tx.include(Delete(paths.segment(name)))
     if as_pages:
@@ -119,14 +127,18 @@ async def note_compacted(tree: RecordTree, paths: LogPaths) -> None:
 
 
 async def repeat_overwrite(tree: RecordTree, paths: LogPaths, first: int, guard: Check) -> None:
-    """Record in a stream's truncation mark that a publish has replaced all segments before number `first`."""
+    """Hide a stream's segments before number `first`, as a publish that overwrote the stream did after the backup.
+
+    This only changes the truncation mark. The caller then flags the segments as truncated.
+    """
 
     async def store(tx: TreeTransaction) -> None:
         mark = await load_mark(tree, paths)
-        is_recorded = mark.superseded >= first  # by this overwrite or a later one
+        # `superseded` is the number of the first segment that the latest overwrite added, or 0 if there was none.
+        is_recorded = mark.superseded >= first
         if not is_recorded:
             require_guard(tx, guard)
-            store_mark(tx, mark.overwritten(first))
+            store_mark(tx, mark.overwritten(first))  # the commit fails if the mark has changed since it was read
 
     await transact(tree, store)
 

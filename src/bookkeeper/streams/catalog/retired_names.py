@@ -76,9 +76,10 @@ async def retire_name(tx: TreeTransaction, paths: LogPaths) -> None:
 
 
 async def fold_retired(tree: RecordTree, namespace: str) -> None:
-    """Replace the records of single retired names by bits in the bitmap, which takes two calls for each.
+    """Set the bit of each retired name that has a child record, and delete the children whose bit was set already.
 
-    The first sets the bit, and the next deletes the record. So a reader of both never misses a name that is moving.
+    So a child outlives the setting of its bit by one round of maintenance. A client that reads the bitmap just before
+    the bit is set, and the child just afterwards, still finds the name.
     """
     directory = layout.RETIRED_NAMES.below(namespace)
     names = await child_names(tree, directory)

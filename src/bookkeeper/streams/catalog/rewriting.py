@@ -30,8 +30,8 @@ SegmentsByRecord = Mapping[str, list[SegmentMetadata]]
 async def flag_truncated(tx: TreeTransaction, paths: LogPaths, mark: Mark, records: SegmentsByRecord) -> None:
     """Flag the segments before the mark's position as truncated.
 
-    If that takes several commits, the oldest segments go first, so that a crash leaves no gap in the stream.
-    The last batch of changes is left in `tx`, for the caller's commit. Each commit fails if the mark has changed.
+    This may take several commits, each of which fails if the mark has changed. The oldest segments go first, so that
+    after a crash no readable segment precedes a truncated one.
     """
     mark_check = Check(mark.path, mark.version)
     batch: list[Operation] = []
@@ -39,11 +39,11 @@ async def flag_truncated(tx: TreeTransaction, paths: LogPaths, mark: Mark, recor
         replacement: list[Operation] = [Delete(new_record.path), new_record]
         if batch and not _has_room(tx, mark_check, batch, replacement):
             tx.include(mark_check, *batch)
-            await tx.flush()
+            await tx.flush()  # commits the full batch now
             batch = []
         batch += replacement
     if batch:
-        tx.include(mark_check, *batch)
+        tx.include(mark_check, *batch)  # the last batch is left for the caller's commit
 
 
 def _has_room(tx: TreeTransaction, mark_check: Check, batch: list[Operation], replacement: list[Operation]) -> bool:
@@ -103,9 +103,9 @@ def replace_with_pages(
 ) -> None:
     """Delete segment records, and store consecutive completed segments in pages instead.
 
-    The new pages show the truncation in `mark`, and the commit fails if that has changed.
+    The records before the mark's position are flagged as truncated in the new pages.
     """
-    require_unchanged(tx, mark)
+    require_unchanged(tx, mark)  # or the new pages could lack the flags of a later truncation
     for name in old_names:
         tx.include(Delete(paths.segment(name)))
     tx.include(*create_pages(paths, marked(segments, mark.before)))
@@ -114,11 +114,13 @@ def replace_with_pages(
 def replace_with_compacted(
     tx: TreeTransaction, paths: LogPaths, mark: Mark, old_names: Collection[str], segments: Sequence[SegmentMetadata]
 ) -> None:
-    """Delete segment records, and store `segments` in pages instead, after compaction has given some new ledgers.
+    """Delete segment records, and store in pages the segments that compaction has made of them.
 
     The segments are stored as they are given, with no further truncation. The commit fails if `mark` has changed.
     """
-    raise_mark_version(tx, mark)  # a concurrent change that has read the old records would restore the old ledgers
+    # A concurrent change that has read the old records would store them again, with the ledgers that compaction has
+    # replaced. Every such change checks the mark's version, so raising that makes it fail.
+    raise_mark_version(tx, mark)
     for name in old_names:
         tx.include(Delete(paths.segment(name)))
     tx.include(*create_pages(paths, segments))

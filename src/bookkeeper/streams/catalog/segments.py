@@ -117,7 +117,8 @@ class LogHead:
     def _check_next(self, number: int) -> None:
         """Raise `StreamStateError` unless a new segment may have this number."""
         is_next = number == self.max_segment + 1
-        is_reused = number == self.max_segment and number >= 1  # Java removes an empty segment, but keeps its number
+        # Java removes an empty segment without lowering the highest number, so the next segment gets that number again.
+        is_reused = number == self.max_segment and number >= 1  # numbers start at 1
         if not is_next and not is_reused:
             raise StreamStateError(f"stream {self._paths.name}: segment {number} does not follow {self.max_segment}")
 

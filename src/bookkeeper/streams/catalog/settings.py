@@ -72,9 +72,9 @@ class NamespaceSettings:
     async def stamped(self, *streams: str | None) -> Stamped:
         """Read the settings of several streams together. None stands for the namespace's defaults.
 
-        Return a pair for each: the settings and their *stamp*, the id of the store's transaction that last wrote them.
+        Return a pair for each: the settings and their write id, the id of the store's transaction that last wrote them.
         Labels and receipts keep it with their copy of the settings, so that a restore can tell which copy is newer.
-        Missing settings are empty, with the stamp 0.
+        Missing settings are empty, with the write id 0.
         """
         paths = [settings_path(self._namespace, stream) for stream in streams]
         nodes = await self._tree.get_fresh(paths)

@@ -75,9 +75,11 @@ async def is_confirmed(tree: RecordTree, path: str, run: str) -> bool:
 
 
 async def note_confirmed(tree: RecordTree, path: str, run: str) -> None:
-    """Record that this run's publish has a confirming receipt that does not expire, so a retry need not pin another.
+    """Record that a pinned receipt confirms a publish, that is, proves to a restore that it was committed.
 
-    `path` is the sink's. Nothing is stored if the sink is gone.
+    Pinned receipts never expire, so this record keeps each retry of the publish from pinning another.
+    `path` is the sink's, and `run` is the name that identifies the publish in its marker.
+    Nothing is stored if the sink is gone.
     """
 
     async def store(tx: TreeTransaction) -> None:
@@ -93,8 +95,8 @@ def fits_one_publish(
     """Return whether one transaction can certainly publish some segments. `stream_names` has the stream of each.
 
     A publish that is too large for one transaction is split into parts, whose size is chosen with this test. It
-    measures dummy operations that are at least as large as the real ones. `marker_bytes` is the size of the sink's
-    marker before the first part. Each part writes the marker again, and makes it grow.
+    measures dummy operations that are at least as large as the real ones. `marker_bytes` is the size of the marker
+    that describes the whole publish. It counts because each part also writes the sink's marker.
     """
     longest_name = max(stream_names, key=lambda name: len(name.encode()))
     longest_path = LogPaths(namespace, longest_name).segment(completed_name(0))
@@ -107,8 +109,9 @@ def fits_one_publish(
         Write(longest_path, bytes(COUNTER_BYTES)),  # the highest transaction id
     ]
     stream_count = len(set(stream_names))
-    marker_sizes = [MARKER_BYTES] * stream_count  # room for the marker to grow, for each stream
-    marker_sizes[0] += marker_bytes  # and its present size, once
+    # The marker is written once, but lists each stream's new segments. So the estimate adds a margin for each stream.
+    marker_sizes = [MARKER_BYTES] * stream_count
+    marker_sizes[0] += marker_bytes
     for_marker = [Write(longest_path, bytes(size)) for size in marker_sizes]
     return limits.fits([*per_segment * len(stream_names), *per_stream * stream_count, *for_marker])
 
@@ -157,12 +160,13 @@ async def delete_sink_if_unused(tree: RecordTree, namespace: str, sink: str) -> 
 
 async def _remove_obsolete_marker(tx: TreeTransaction, path: str, marker: Marker) -> bool:
     """Remove a marker whose targets are gone, if possible with its sink. Return whether the marker is removed."""
-    has_unfinished_publish = marker.state is State.PUBLISHING
+    has_unfinished_publish = marker.state is State.PUBLISHING  # committed, but with parts still to be appended
     if not has_unfinished_publish:
         return await _delete_unless_it_has_runs(tx, path)
-    # That publish can never finish without its streams. Its run keeps the sink from being deleted, and clean-up spares
-    # the run while the marker names it. So erase only the marker: clean-up then deletes the run, and a later call of
-    # `delete_sink_if_unused` deletes the sink.
+    # That publish can never finish, because its streams are gone. Removing its sink takes three steps:
+    # 1. Erase the marker, here. Clean-up spares the publish's run for as long as the marker names it.
+    # 2. Clean-up deletes the run. A sink cannot be deleted while it has one.
+    # 3. A later call of `delete_sink_if_unused` deletes the sink.
     tx.put(path, b"")
     return True
 

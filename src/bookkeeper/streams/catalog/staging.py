@@ -50,6 +50,7 @@ class Run:
     time: int
     """The last heartbeat, in milliseconds since 1970."""
     query: SkipValidation[str | None]
+    """The id of the job that writes the run, such as a Spark query, or None if the job has given none."""
     version: Version
 
     @property
@@ -88,7 +89,7 @@ def _decode_run(path: str, node: Node | None) -> Run:
         raise StagingLostError(f"run {path} no longer exists: it was published or abandoned")
     unstored_fields = {"path": path, "version": node.version}
     with _FORMAT.decoding(node.data, path, **unstored_fields) as run:  # raises a `ValueError` as `StreamMetadataError`
-        # Reject a malformed name now and not at its first use: `epoch` raises unless the name starts with a number.
+        # An epoch is never negative. Reading it is the real check: that raises unless the name starts with a number.
         if run.epoch < 0:
             raise ValueError("it has no epoch")
         return run
@@ -116,7 +117,11 @@ async def open_run(tree: RecordTree, path: str) -> Run:
 
 
 async def begin_run(tree: RecordTree, path: str, query: str | None, now_ms: int, *, exist_ok: bool = False) -> None:
-    """Create an open run. If it exists already, raise `StreamConflictError` unless `exist_ok` is set."""
+    """Create an open run. If it exists already, raise `StreamConflictError` unless `exist_ok` is set.
+
+    `query` identifies the writing job, so that clean-up can abandon the run once that job has committed its epoch.
+    `now_ms` is the run's first heartbeat.
+    """
 
     async def create(tx: TreeTransaction) -> None:
         if await tx.get(path) is None:

@@ -47,7 +47,7 @@ def _with_ancestors(namespace: str, path: str) -> list[str]:
 
 
 async def drop_name(tree: RecordTree, paths: LogPaths) -> None:
-    """Delete a former stream's name, and the directories above it that this leaves empty."""
+    """Delete the directories of a former stream's name that are empty: for `a/b`, first `a/b` and then `a`."""
     candidates = _with_ancestors(paths.namespace, paths.top)
     nodes = await tree.get_many(candidates)
     for path, node in zip(candidates, nodes, strict=True):
@@ -89,12 +89,16 @@ async def drop_unused_names(tree: RecordTree, namespace: str) -> list[str]:
 
 
 async def _list_level(tree: RecordTree, level: Sequence[str], walk: _Walk) -> list[str]:
-    """List directories, and note in `walk` which hold metadata. Return their children that may be directories too."""
+    """List the directories of one level, and return their children that may be directories too.
+
+    A child whose name is *reserved* (it starts with `.` or `<`) is metadata, such as a stream's root. This notes in
+    `walk` that its directory must stay and, if the child is a root, that the directory's name has one.
+    """
     listings = await gather_bounded(partial(child_names, tree), level, AT_ONCE)
     children = []
     for path, names in zip(level, listings, strict=True):
         children += [f"{path}/{name}" for name in names if not is_reserved(name)]
-        has_metadata = any(is_reserved(name) for name in names)  # such as a stream's root
+        has_metadata = any(is_reserved(name) for name in names)
         if has_metadata:
             walk.keep(path)
         if layout.STREAM_ROOT in names:
@@ -205,6 +209,7 @@ async def _drop_external_record(tree: RecordTree, paths: LogPaths, directory: la
         if await tx.get(paths.root) is None:  # the commit fails if the stream is created meanwhile
             tx.delete(path)
 
+    # The transaction checks this too, but too late to protect the children that are deleted before it.
     is_name_in_use = await tree.get(paths.root, fresh=True) is not None
     if is_name_in_use:
         return

@@ -154,7 +154,7 @@ def create_stream(tx: TreeTransaction, paths: LogPaths) -> None:
 
 async def load_stream(tree: RecordTree, paths: LogPaths) -> LogRecords:
     """Read a stream's metadata apart from its segments. Raises `StreamNotFoundError`, `StreamMetadataError`."""
-    required = [
+    required = [  # a stream exists only if all of these do, so even those whose data is not needed are read
         paths.root,
         paths.segments,
         paths.max_txid,
@@ -163,7 +163,7 @@ async def load_stream(tree: RecordTree, paths: LogPaths) -> LogRecords:
         paths.lock,
         paths.read_lock,
     ]
-    # These give the last three fields of `LogRecords`. A stream exists without them.
+    # These give the fields `reused`, `retired` (from two records) and `topic_mark`.
     optional = [paths.reused, paths.retired, paths.retired_names, paths.topic]
     wanted = required + optional
     nodes = await tree.get_fresh(wanted)
@@ -231,8 +231,9 @@ async def note_dropped_segment(tree: RecordTree, paths: LogPaths, *, notify_coor
     This creates the record `reused`, so later segments get tags that tell their positions from the dropped one's.
     Raises `StreamNotFoundError`.
 
-    Set `notify_coordinator` if the stream may be the log of a coordinator of Kafka's transactions. The record's data
-    then tells the coordinator that its log has lost records, and needs a repair.
+    Set `notify_coordinator` if the stream may be the log in which a broker, as coordinator, stores the states of
+    Kafka's transactions. The record's data is then `DROPPED`. That tells the next coordinator to rebuild the lost
+    states from their copies in the metadata store (the notices).
     """
 
     async def note(tx: TreeTransaction) -> None:
@@ -241,7 +242,7 @@ async def note_dropped_segment(tree: RecordTree, paths: LogPaths, *, notify_coor
         if notify_coordinator:
             tx.put(paths.reused, DROPPED)
         else:
-            tx.make(paths.reused)  # keeps an earlier notification
+            tx.make(paths.reused)  # leaves an existing record alone, and so keeps an earlier `DROPPED`
 
     await transact(tree, note)
 

@@ -98,15 +98,15 @@ class StoredSubscribers:
     async def announce(self, subscriber: str) -> None:
         """Store a receipt for a subscriber that exists without a position, so that a restore does not lose it.
 
-        Taking a subscriber's lock creates such a subscriber, and stores no receipt. A subscriber with a position needs
-        no call, because `store` has left a receipt for its first position.
+        Taking a subscriber's lock creates such a subscriber, and stores no receipt. It matters all the same, because it
+        counts as having read nothing. A subscriber with a position is skipped: `store` has left a receipt for it.
         """
         node = await self._tree.get(self._paths.subscriber(subscriber), fresh=True)
         if node is None or node.data:  # it is gone, or has a position
             return
         change = SubscriberChange(subscriber, position=None, write_id=node.write_id)
         async with self._with_receipt(change):
-            pass  # the change itself has been made already
+            pass  # the context stores the receipt; the change that would go here has been made already
 
     async def store(
         self,
@@ -122,8 +122,9 @@ class StoredSubscribers:
 
         - `expected`: raise `StreamConflictError` unless this is the stored position.
         - `forward_only`: keep a stored position that is not lower.
-        - `lock`: store it only while this lock is held.
-        - `min_txid`: the lowest transaction id to deliver when the subscriber resumes at this position.
+        - `lock`: raise `NotOwnerError` or `LockError` unless this lock is still held.
+        - `min_txid`: the lowest transaction id to deliver when the subscriber resumes at this position. The default
+          erases an earlier minimum.
         """
         path = self._paths.subscriber(subscriber)
         lock_path = self._paths.subscriber_lock(subscriber)
@@ -141,8 +142,10 @@ class StoredSubscribers:
                     f"subscriber {subscriber} of stream {self._paths.name} is not at the expected position"
                 )
 
-            retains_more_records = stored is None or position < stored
-            if retains_more_records:  # which a restore must not undo
+            # Retention keeps the records from a subscriber's position on. If a restore lost a new subscriber or a
+            # rewind, records that it still needs could be deleted. So these changes leave a receipt.
+            is_first_or_rewind = stored is None or position < stored
+            if is_first_or_rewind:
                 await self._attach_receipt(tx, subscriber, node, position)
             tx.include(*lock_checks)
             tx.put(path, stored_text(position).encode())
@@ -161,7 +164,10 @@ class StoredSubscribers:
         await tx.hold(self._with_receipt(change))  # enters the context now, and leaves it after the commit
 
     async def rewind_segment(self, number: int) -> None:
-        """Move the subscribers that are in a segment back to its start, before a new segment reuses its number."""
+        """Move the subscribers that are in a segment back to its start, before a new segment reuses its number.
+
+        They would otherwise skip records of the new segment.
+        """
         start = DLSN(number, 0, 0)
         for subscriber, position in (await self.positions()).items():
             # A position is that of the next record, so a subscriber that has read the whole segment is at the next one.
@@ -194,7 +200,7 @@ async def _store_min_txid(tx: TreeTransaction, lock_path: str, position: DLSN, m
 
     Nothing is stored if the directory is missing, as it is until a reader has taken the lock.
     """
-    skips_records = min_txid > 0
+    skips_records = min_txid > 0  # transaction ids are never negative, so 0 skips as little as `NO_MINIMUM`
     data = b"%b %d" % (stored_text(position).encode(), min_txid) if skips_records else b""
     lock_directory = await tx.peek(lock_path)
     if lock_directory is not None and lock_directory.data != data:
@@ -202,11 +208,14 @@ async def _store_min_txid(tx: TreeTransaction, lock_path: str, position: DLSN, m
 
 
 def decode_position(node: Node | None) -> DLSN | None:
-    """Return the position in a subscriber's record, or None if the record is missing or empty."""
+    """Return the position in a subscriber's record, or None if the record is missing or empty.
+
+    Unreadable data gives a position before all records, so that they are delivered again and none is skipped.
+    """
     if node is None or not node.data:
         return None
     try:
-        # A restore rolls stored positions back with the segments, so they need no tag that would reveal them as stale.
+        # Drop any tag. A tag detects a position that a restore has undone, but this one is restored with the segments.
         return DLSN.parse(node.data.decode("latin-1")).tagged(None)
     except SegmentFormatError:
-        return DLSN(0, 0, 0)  # unreadable: deliver everything again rather than skip a record
+        return DLSN(0, 0, 0)
