@@ -29,7 +29,11 @@ class Quotas(Operations):
         request_percentage: float | None = None,
         namespace: str = "/streams",
     ) -> None:
-        """Set limits for a user, a client id, or a user's client id. The name `*` sets the default."""
+        """Set limits for a user, a client id, or a user's client id. The name `*` sets the default.
+
+        The rates are in bytes per second, and `request_percentage` is in percent of a broker's core. Each broker
+        enforces them separately. A limit that is not given stays as it is.
+        """
         async with open_namespace(namespace, client=self._context.client) as opened:
             await opened.quotas.set(
                 user=user,

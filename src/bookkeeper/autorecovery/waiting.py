@@ -1,6 +1,7 @@
 """The marked ledgers whose missing copies no bookie can take (spec autorecovery-admin §4.6).
 
-A *mark* is the record that reports a ledger as under-replicated, and names the bookies that lack its copies.
+A *mark* is the record that reports a ledger as under-replicated, and names the bookies that lack its copies. A
+bookie is *available* while it is registered, as writable or as read-only. Otherwise it is *missing*.
 
 Such a ledger is examined once, which fills the gaps on its running bookies. Its lock is then released, and the worker
 skips it. So the cost of repair follows events, instead of the number of ledgers times the length of an outage.
@@ -62,7 +63,11 @@ class _Cause(NamedTuple):
 
 
 class WaitingLedgers:
-    """`on_resume` is called when ledgers have stopped waiting. The coroutines raise `MetadataError` and `BKError`."""
+    """The ledgers that one worker skips. The coroutines raise `MetadataError` and `BKError`.
+
+    `repair` is only asked which bookies are available, and which could replace a missing one. `on_resume` is called
+    when ledgers have stopped waiting, so that the worker searches the marks again.
+    """
 
     def __init__(
         self,
@@ -77,7 +82,7 @@ class WaitingLedgers:
         self._client = client
         self._repair = repair
         self._on_resume = on_resume
-        self._causes: OrderedDict[int, _Cause] = OrderedDict()  # the least recently checked is first
+        self._causes: OrderedDict[int, _Cause] = OrderedDict()  # by ledger id, least recently checked first
         self._reported_count = 0
         self._reported_at = float("-inf")
 
@@ -89,15 +94,17 @@ class WaitingLedgers:
     async def add_if_stuck(
         self, record: LedgerMetadata, last_confirmed: int, damages: Sequence[Damage], mark_version: Version | None
     ) -> bool:
-        """Let an examined ledger wait if it lacks only copies on absent bookies, and no bookie can take any of them.
+        """Let an examined ledger wait if it lacks only the copies of missing bookies, and none can be replaced.
 
-        Returns whether the ledger waits. The examination has found the id of its `last_confirmed` entry, and `damages`:
-        the fragments that lack copies. `mark_version` is the mark's version when the worker locked the ledger.
+        Returns whether the ledger waits. If not, the worker retries it with a backoff.
+
+        The examination has found the id of its `last_confirmed` entry, and `damages`: the fragments that lack copies.
+        `mark_version` is the mark's version when the worker locked the ledger.
         """
         missing = frozenset(bookies_of(record) - await self._repair.bookie_cache.available())
         damaged = {bookie for damage in damages for bookie in damage.bookies}
-        lacks_only_absent_copies = bool(missing) and damaged <= missing
-        if not lacks_only_absent_copies:
+        only_missing_are_damaged = bool(missing) and damaged <= missing
+        if not only_missing_are_damaged:
             return False
         if len(self._causes) >= MAX_WAITING:
             return False
@@ -158,22 +165,26 @@ class WaitingLedgers:
         return _Finding.NOTHING
 
     async def _has_mark_changed(self, ledger_id: int, cause: _Cause, available: Set[BookieId]) -> bool:
-        """Return whether a waiting ledger's mark was cleared, or has a new report that is worth an examination."""
+        """Return whether a waiting ledger's mark was cleared, or has a new report that is worth an examination.
+
+        A writer that goes on without a failed bookie reports it every few seconds. Such reports are nothing new, so a
+        report counts only if the mark names an available bookie, whose gaps the worker could fill.
+        """
         mark = await self._marks.info(ledger_id)
         if mark is None:
             return True
-        names_only_absent_bookies = available.isdisjoint(mark.replicas)
-        if names_only_absent_bookies:
-            return False  # a writer keeps reporting those, and the worker can do nothing about them
+        names_only_missing_bookies = available.isdisjoint(mark.replicas)
+        if names_only_missing_bookies:
+            return False
         return await self._marks.mark_version(ledger_id) != cause.mark_version  # each report changes the version
 
     async def _can_progress(self, record: LedgerMetadata, last_confirmed: int, missing: frozenset[BookieId]) -> bool:
-        """Return whether the ledger has an unfinished recovery, or a replacement for a `missing` bookie."""
+        """Return whether the worker could do something now: finish a recovery, or replace a `missing` bookie."""
         if record.state is LedgerState.IN_RECOVERY:
             return True  # the recovering client may have died, and the worker then recovers the ledger itself
-        present = bookies_of(record) - missing
+        available = bookies_of(record) - missing
         for fragment in fragments_of(record, last_confirmed):
-            missing_indexes = fragment.gone(present)  # in the fragment's ensemble
+            missing_indexes = fragment.gone(available)  # where the fragment's ensemble has any other bookie
             if missing_indexes and await self._repair.replaceable(record, Damage(fragment, missing_indexes)):
                 return True
         return False

@@ -40,7 +40,7 @@ class FetchApi:
                 collector = FetchCollector(self._shared, self._partitions, self._traffic, request, session)
                 await collector.run(min(max_wait_ms / 1000, MAX_WAIT_SECONDS))
                 response = await self._response(request, session, collector.fetches)
-                collector.requeue()
+                collector.requeue()  # uses the results to select the partitions for the session's next fetch
                 return response
         except KafkaError as error:
             return error.fields()
@@ -80,8 +80,8 @@ class FetchApi:
     def _result(self, request: Request[wire.FetchRequest], response: Message, fetch: PartitionFetch) -> Message:
         """Return a partition's part of the response, without its records. Count the records' bytes as traffic.
 
-        The result is an error if the client may not read the partition here. Otherwise, collected records go before
-        any later failure, which is reported only if there are none.
+        A partition that the client may not read here gets an error. Otherwise, one with collected records succeeds,
+        even if it failed after collecting them. One without records gets an error if it failed or is being recovered.
 
         `response` is passed on to `_failure`, which may add the address of the partition's leader to it.
         """

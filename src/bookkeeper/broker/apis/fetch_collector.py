@@ -129,9 +129,10 @@ class FetchCollector:
         self._max_bytes = request.body["max_bytes"]
         self._min_bytes = request.body["min_bytes"]
         """Drops to 0 once the response should not wait for more, because available records did not fit."""
-        quota_limit = request.account.max_fetch_bytes(request.max_response_bytes)
-        connection_limit = max(quota_limit, self._min_bytes)  # so that the response can still reach `min_bytes`
-        self._room = max(min(request.body["max_bytes"], shared.config.fetch_max_bytes, connection_limit), 1)
+        # A connection's `max_response_bytes` adapts to how fast its client reads. A quota may lower that further.
+        connection_limit = request.account.max_fetch_bytes(request.max_response_bytes)
+        client_limit = max(connection_limit, self._min_bytes)  # so that the response can still reach `min_bytes`
+        self._room = max(min(request.body["max_bytes"], shared.config.fetch_max_bytes, client_limit), 1)
         """The bytes that the response may still add."""
         self._size = 0
         """The bytes in the response."""
@@ -146,7 +147,7 @@ class FetchCollector:
         self._reads_until = 0.0
         """When the round stops waiting for its reads."""
         self._first_needs_read = False
-        """Whether a partition has missed the cache while the response was empty. See `_add_cached`."""
+        """Whether the first partition with records has missed the cache, so that later ones must wait for its read."""
 
         # The end of the wait.
         self._has_failed = False
@@ -175,7 +176,7 @@ class FetchCollector:
                     extra_wait = self._time_for_opening_partitions()
                     if extra_wait < SHORTEST_WAIT:  # no partition is worth waiting for
                         break
-                    self._expire_in(extra_wait)
+                    self._expire_in(extra_wait)  # until then, the partition wakes this request if it becomes readable
                 elif may_shorten_wait and self._fetches_in_gaps():
                     # Without any wait, a client that stays in the gap would fetch in a busy loop. After the full
                     # wait, kafka-go would be past its own deadline, and would not skip the gap. So wait half the time.
@@ -190,7 +191,7 @@ class FetchCollector:
             assert self._timer is not None
             self._timer.cancel()
             self._pool.forget(wake.set)  # `_limit` may have asked for a wake-up
-            self._pool.release(self._size + self._reserved)
+            self._pool.release(self._size + self._reserved)  # the connection charges what it cannot send at once
 
     def requeue(self) -> None:
         """Let the session's next fetch examine the partitions that got records or an error, or are not caught up.
@@ -198,12 +199,12 @@ class FetchCollector:
         The others are idle, and are examined when they change. Those that got records come last in the session's order,
         so that they cannot fill every response.
         """
-        changed = self._session.changed  # an ordered set
+        to_examine = self._session.changed  # an ordered set
         served = []
         for slot, fetch in self.fetches.items():
             if fetch.batches:
                 served.append(slot)
-                changed.pop(slot, None)  # added again below, at the end
+                to_examine.pop(slot, None)  # added again below, at the end
                 continue
             partition = fetch.partition
             is_idle = (
@@ -212,9 +213,9 @@ class FetchCollector:
                 and slot.wanted["fetch_offset"] == self._readable_end(partition)
             )
             if not is_idle:
-                changed[slot] = None
+                to_examine[slot] = None
         for slot in served:
-            changed[slot] = None
+            to_examine[slot] = None
 
     # --- when to respond ---
 
@@ -251,9 +252,9 @@ class FetchCollector:
     async def _open_changed(self) -> None:
         """Add the session's partitions that may have news to `fetches`, and watch them for further changes."""
         cluster = self._cluster
-        # The session's earlier results hold only for the same permissions, isolation level and record epoch. If one of
-        # the three has changed, `review` marks every partition as changed. It also does so periodically.
+        # The session's earlier results hold only for the same permissions, isolation level and record epoch.
         conditions = self._access.version, self._read_committed, cluster.epoch
+        # Count every partition as changed if the conditions differ from last time, and also periodically.
         self._session.review(conditions, self._now())
         await paced(self._watch, self._session.take_changed())
 
@@ -263,7 +264,7 @@ class FetchCollector:
         if fetch is None:
             fetch = self._open(slot)
             self.fetches[slot] = fetch
-        slot.watch(fetch.partition)
+        slot.watch(fetch.partition)  # a watch fires only once; with None, after a failed lookup, nothing is watched
 
     def _open(self, slot: Slot) -> PartitionFetch:
         """Look up a requested partition, and check that the client may read it here. On failure, set `error`."""
@@ -302,22 +303,26 @@ class FetchCollector:
 
         `unfinished` has all partitions that may still add batches, in the order in which they must. Besides `to_read`,
         it can have some whose cached batches have waited for these reads.
+
+        Two kinds of partition get another pass:
+
+        - One whose batches left the cache while they waited, so that it now needs a read.
+        - One whose read got no room, but only if the other reads have left the response mostly empty.
         """
         bytes_per_read = max(self._room // len(to_read), MIN_READ)
         got_room = await gather_paced(partial(self._read, bytes_per_read), to_read, CONCURRENT_READS)
         attempted = set(compress(to_read, got_room))
 
-        needs_read = await paced(self._add_read_or_cached, unfinished)
-        unserved = compress(unfinished, needs_read)
+        is_unserved = await paced(self._add_read_or_cached, unfinished)
+        unserved = compress(unfinished, is_unserved)
 
         is_mostly_empty = self._size < self._room  # `_room` is what remains, so less than half is used
         if attempted and is_mostly_empty:
             # The reads found far less than they reserved. Retry those that got no room, and run more at once.
             self._overbooking *= OVERBOOKING_GROWTH
             return [fetch for fetch in unserved if fetch not in attempted]
-        # No retries. Only partitions whose batches have left the cache during this pass have not had their chance.
-        had_chance = set(to_read)
-        return [fetch for fetch in unserved if fetch not in had_chance]
+        not_to_retry = set(to_read)
+        return [fetch for fetch in unserved if fetch not in not_to_retry]
 
     def _add_cached(self, fetch: PartitionFetch, after_reads: bool = False) -> bool:
         """Add a partition's cached batches to the response. Return whether the partition needs a read from the bookies.
@@ -325,7 +330,8 @@ class FetchCollector:
         Fails the partition instead if it has stopped, or if the requested records are deleted.
 
         Only the response's first batch may exceed the limits, and that right belongs to the first partition with
-        records. If that one needs a read, the later ones add nothing until they are called again with `after_reads`.
+        records. If that one needs a read, the later ones add nothing yet. After the reads, this method runs for them
+        again, with `after_reads`.
         """
         partition = fetch.partition
         if partition is None or fetch.error is not None:
@@ -349,17 +355,18 @@ class FetchCollector:
         while fetch.offset < readable_end:
             limit = self._limit(fetch)
             if limit <= 0:
-                break
+                break  # there is no room, or no memory
             cached = self._cached_batch(partition, fetch.offset)
             if cached is None:
-                if not self._size:
+                if not self._size:  # no earlier partition has added records
                     self._first_needs_read = True
                 return True
             if self._first_needs_read and not after_reads:
-                break
+                break  # leave the response empty for the earlier partition's read
             batch, next_offset = cached
             size = len(batch)
-            exceeds_limit = size > limit and bool(fetch.batches)  # a partition's first batch need only pass `_fits`
+            # `limit` also shares out the memory. A partition's first batch may exceed it, and need only pass `_fits`.
+            exceeds_limit = size > limit and bool(fetch.batches)
             if exceeds_limit or not self._fits(fetch, size):
                 self._min_bytes = 0  # records are left over, so respond without waiting for more
                 break
@@ -392,12 +399,12 @@ class FetchCollector:
             return None
         if not partition.log.is_as_written(offset):  # compaction or truncation may have removed some of its records
             return None
-        # The cache also holds aborted records, and only a read filters them out. None is at or after `committed_from`.
+        # The cache also holds aborted records, which only a read filters out. They all precede `committed_from`.
         may_be_aborted = self._read_committed and offset < partition.stable.committed_from
         if may_be_aborted:
             return None
         if self._version < FIRST_VERSION_WITH_ZSTD and codec_of(cached[0]) == ZSTD:
-            return None  # the client cannot decompress it, so it must be rebuilt
+            return None  # the client cannot decompress this batch, and a read rebuilds it without zstd
         return cached
 
     async def _read(self, max_bytes: int, fetch: PartitionFetch) -> bool:
@@ -427,7 +434,8 @@ class FetchCollector:
     async def _read_bookies(self, fetch: PartitionFetch, partition: Partition, limit: int) -> Batches | None:
         """Read up to `limit` bytes of batches, and keep their size reserved until `_add_read` takes them.
 
-        Return None if the read is slow. It then continues in the background, for a later fetch.
+        Return None if the read is slow. `slow_reads` then continues it in the background, and keeps its result under a
+        key for a later call. Also return None if such a kept result is too large for this response.
 
         While the read runs, its size is unknown, so it reserves `limit`. It can exceed that by one entry, which is
         charged to the memory pool but takes no room in the response.
@@ -443,9 +451,9 @@ class FetchCollector:
         # All that a later fetch must have in common with this one, to get the result of its read.
         client_limits = fetch.slot.wanted["partition_max_bytes"], self._max_bytes
         key = offset, client_limits, self._version, self._read_committed
-        may_be_first = not self._size and not self._reserved
-        if partition.slow_reads.result_bytes(key) > limit and not may_be_first:
-            self._min_bytes = 0  # the result is left for the next fetch
+        may_exceed_limit = not self._size and not self._reserved  # no other batch or read precedes this one
+        if partition.slow_reads.result_bytes(key) > limit and not may_exceed_limit:
+            self._min_bytes = 0  # respond without waiting, and leave the kept result for the next fetch
             return None
 
         async def read_batches() -> Batches:
@@ -465,7 +473,10 @@ class FetchCollector:
             self._unreserve(limit)
 
     def _add_read_or_cached(self, fetch: PartitionFetch) -> bool:
-        """Add the batches that were read for a partition, or else its cached ones. Return whether it needs a read."""
+        """Add the batches that were read for a partition, or else its cached ones.
+
+        Return whether the partition is *unserved*: it still has no batches, and only a read can give it some.
+        """
         if fetch.read is not None:
             self._add_read(fetch)
             return False
@@ -473,7 +484,11 @@ class FetchCollector:
         return needs_read and not fetch.batches  # a partition that has some records is not worth another pass
 
     def _add_read(self, fetch: PartitionFetch) -> None:
-        """Move the batches in `fetch.read` to the response, or drop them if they no longer fit."""
+        """Move the batches in `fetch.read` to the response, or drop them if they no longer fit.
+
+        A read without batches has found a gap. Adding it moves `fetch.offset` past that, but sends the consumer
+        nothing, so `gap_start` records where the consumer still is.
+        """
         assert fetch.read is not None
         assert fetch.partition is not None
         batches, next_offset = fetch.read
@@ -481,7 +496,7 @@ class FetchCollector:
         size = sum(map(len, batches))
         self._unreserve(size)
         if not batches and fetch.gap_start is None:
-            fetch.gap_start = fetch.offset  # an empty read means that only missing offsets follow
+            fetch.gap_start = fetch.offset
         if self._fits(fetch, size):
             self._add(fetch, batches, size, next_offset)
         has_more_records = fetch.offset < self._readable_end(fetch.partition)
@@ -499,7 +514,7 @@ class FetchCollector:
         ]
 
     async def _cover_gap(self, fetch: PartitionFetch) -> None:
-        """Add a batch without records for the application, which moves the consumer to the end of the log.
+        """Add a placeholder batch that spans a gap. The consumer moves past it, and its application gets no record.
 
         The gap runs from `fetch.gap_start` to `fetch.offset`. If the response has no room, a later fetch covers it.
         """

@@ -46,7 +46,10 @@ class OffsetApis:
         read_committed = request.body["isolation_level"] == READ_COMMITTED
 
         async def list_offset(topic_name: str, wanted: wire.ListOffsetsPartition) -> Message:
-            """Return one partition's result. A `KafkaError` from any check becomes that partition's error code."""
+            """Return one partition's offset, or an empty result if it has none for the requested timestamp.
+
+            A `KafkaError` from any check becomes that partition's error code.
+            """
             request.access.check(Operation.DESCRIBE, TOPIC, topic_name)
             partition = await finder.find(topic_name, wanted["partition_index"], wanted["current_leader_epoch"])
             timestamp = wanted["timestamp"]
@@ -70,9 +73,16 @@ class OffsetApis:
         return await serve_partitions(topics, list_offset, name_field="name", index_field="partition_index")
 
     async def _find_tier_bound(self, partition: Partition, timestamp: int) -> TimedOffset | None:
-        """Return the earliest local or the latest tiered offset. Offloaded records count as local ones."""
+        """Return the offset for one of the two special timestamps of tiered storage.
+
+        - `EARLIEST_LOCAL`: the first offset after the segments that are due to be evicted from the bookies.
+        - `LATEST_TIERED`: the last offset in the bucket, or None if there is none.
+
+        Records that are offloaded to Parquet files count as local ones.
+        """
         await offsets.high_watermark(partition)  # brings the log up to date
         config = self._bucket.config
+        # A topic is pinned to the bookies by `remote.storage.enable=false`, so all of it is local.
         has_tiers = self._bucket.is_enabled and not LocalPolicy.of(partition.topic.configs).pinned
         if config is None or not has_tiers:
             return TimedOffset(partition.log.start) if timestamp == EARLIEST_LOCAL else None
@@ -100,11 +110,12 @@ class OffsetApis:
             log_end = await offsets.highest_position(partition)
 
             epoch = wanted["leader_epoch"]
-            is_known_epoch = 0 <= epoch <= cluster.highest_epoch
+            is_known_epoch = 0 <= epoch <= cluster.highest_epoch  # the highest that a broker may have told a client
             if not is_known_epoch:
                 return {}  # the fields default to -1, which means that the epoch and its end are undefined
-            highest_record_epoch = cluster.epoch  # a record with a higher epoch is served with this one
-            next_epoch_start = await partition.log.end_of_epoch(epoch, current=highest_record_epoch)
+            # Fetch never gives a record a higher epoch than this broker's record epoch, so the search must not either.
+            record_epoch = cluster.epoch
+            next_epoch_start = await partition.log.end_of_epoch(epoch, current=record_epoch)
             end_offset = log_end if next_epoch_start is None else next_epoch_start
             return {"leader_epoch": epoch, "end_offset": end_offset}
 

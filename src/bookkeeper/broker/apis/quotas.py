@@ -1,6 +1,7 @@
 """DescribeClientQuotas and AlterClientQuotas. Any broker serves them.
 
-Kafka calls the user and client id of a quota its *entity*. A null name in an entity means the default.
+Kafka calls the user and client id of a quota its *entity*. A null name in an entity means the default, which
+the metadata store keeps under the name `*` (`DEFAULT`). To Kafka, `*` is an ordinary name.
 """
 
 from __future__ import annotations
@@ -193,7 +194,7 @@ def _parse_entity(entry: wire.EntryData) -> tuple[str | None, str | None]:
         name = part["entity_name"]
         if entity_type not in (USER, CLIENT_ID):
             raise InvalidQuotaError(f"this broker has quotas only for the entity types {USER} and {CLIENT_ID}")
-        if name == DEFAULT:
+        if name == DEFAULT:  # stored as it is, this name would set the default
             raise InvalidQuotaError(f"{DEFAULT} is no wildcard in Kafka's API: use --entity-default, or a null name")
         names[entity_type] = DEFAULT if name is None else name
     user = names.get(USER)

@@ -81,7 +81,7 @@ class Account:
         """The time for which its connections were muted, summed over them."""
 
         self.quotas: Quotas | None = None
-        """The broker's quotas when `limiters` was set."""
+        """The quotas from which `limiters` was made. A connection calls `apply_quotas` if the broker has newer ones."""
         self.limiters: Limiters | None = None
         """None if no quota applies."""
         self._counted = Usage()
@@ -112,6 +112,8 @@ class Account:
         """Count the client's latest use against its quotas, and return how long it must pause after a request.
 
         As in Kafka, a byte rate delays only the API that it limits, and the request time delays all.
+
+        Call this only for a client with a quota, whose `limiters` is not None.
         """
         limiters = self.limiters
         assert limiters is not None
@@ -129,7 +131,10 @@ class Account:
         return request_delay
 
     def max_fetch_bytes(self, limit: int) -> int:
-        """Lower a Fetch response's size `limit` to one second of the client's quota, divided among its connections."""
+        """Lower a Fetch response's size `limit` to one second of the client's quota, divided among its connections.
+
+        The client pauses after a response until its quota has covered it, so this keeps those pauses short.
+        """
         if self.limiters is None or self.limiters.fetch is None:
             return limit
         share = int(self.limiters.fetch.rate / max(self.connections, 1))
@@ -197,7 +202,10 @@ class Accounts:
             account.set_limiters(limiters if any(limiters) else None)
 
     def _limiter(self, quotas: Quotas, kind: str, client: Client) -> RateLimiter | None:
-        """Return the limiter that a client shares with the others under the same quota, or None if it has no quota."""
+        """Return the limiter that a client shares with the others under the same quota, or None if it has no quota.
+
+        A found quota has a limit, and the user, client id or both of those who share it. So equal ones get one limiter.
+        """
         if client.user == UNAUTHENTICATED:
             return None
         quota = quotas.find(kind, client.user, client.client_id)

@@ -82,13 +82,18 @@ class Scheduler:
     # --- timing ---
 
     def switch(self, account: Account | None) -> Account | None:
-        """Charge the time from now on to an account, or to none. Return the previous one, to switch back to."""
+        """Charge the time from now on to an account, or to none, and set the deadline that `must_yield` checks.
+
+        Return the previous account, to switch back to.
+        """
         now = self._now()
         previous = self.current
         if previous is not None:
             self._charge(previous, now - self._started_at, now)
         elif self._is_mostly_idle(now):
-            self._start_round(now)  # otherwise occasional requests would add up to a slice, and wait for no reason
+            # `grant_turns` starts rounds only when work waits. Without this, occasional requests would add up to a
+            # whole slice, and then wait although the loop is idle.
+            self._start_round(now)
         self.current = account
         self._started_at = now
         self._deadline = math.inf if account is None else now + self._time_left(account, now)
@@ -148,7 +153,8 @@ class Scheduler:
     async def run(self, account: Account, work: Callable[[], Coroutine[Any, Any, T]], *, takes_turns: bool = True) -> T:
         """Run `work()` in the current task, and charge the time of its steps to a client.
 
-        With `takes_turns`, it first waits for a turn if necessary, and the functions of `pacing` make it wait again.
+        With `takes_turns`, the work waits for a turn whenever the slice is used up: before it starts, and within its
+        long loops, which use `network/pacing.py`. Heartbeats run without turns, so that load cannot end a session.
         """
         task_scheduler.set(self if takes_turns else None)  # for `pacing`, and only in this task's context
         if takes_turns and self._time_left(account, self._now()) <= 0:

@@ -30,9 +30,10 @@ class BrokerCatalog(TopicRequests):
     ) -> dict[str, Topic]:
         """Choose leaders for those `topics` that are in `names`, and return the topics that change.
 
-        The caller must store the returned topics in `tx`. A partition with a new leader takes its leader epoch from the
-        assignment epoch, a counter of the changes of leader. If that counter must rise, this method raises it in `tx`.
-        Without a broker that can lead, nothing changes.
+        The other `topics` only count towards each broker's load. Without a broker that can lead, nothing changes.
+
+        The caller must store the returned topics in `tx`. If clients may know older leaders for them, this method
+        raises the assignment epoch in `tx`, so that the new leaders get a higher leader epoch.
         """
         epoch = await self._leader_epoch.read_in(tx)
         brokers = self._candidates()
@@ -46,12 +47,15 @@ class BrokerCatalog(TopicRequests):
     async def _with_leaders(
         self, tx: TreeTransaction, stored: Mapping[str, Topic], new: dict[str, Topic]
     ) -> dict[str, Topic]:
-        """Return the `new` topics with leaders that balance them against the `stored` ones."""
+        """Return the `new` topics with leaders that balance them against the `stored` ones.
+
+        The base class calls this in the transaction that creates them.
+        """
         if not new:
             return {}
         all_topics = {**stored, **new}
         assigned = await self.assign_in(tx, all_topics, names=new)
-        return new | assigned
+        return new | assigned  # a topic that got no leaders is returned as it is
 
     def _paths_for_leaders(self) -> Sequence[str]:
         """Return the records that `_with_leaders` reads, for the transaction to prefetch."""

@@ -52,11 +52,12 @@ class Controller:
     async def _store_leaders(self, tx: TreeTransaction) -> dict[str, list[str]]:
         """Rebalance all stored topics in `tx`, and raise the assignment epoch with them if necessary.
 
-        Returns, for the log, descriptions of the partitions that pass from one broker to another, by topic name.
+        Returns the moves for the log by topic name, such as `{"orders": ["3 from broker 1 to 2"]}`.
         """
         catalog = self._cluster.catalog
         topic_list = catalog.topic_list
-        await tx.hold(topic_list.updating)  # a lock, so that this process's own changes of the list do not conflict
+        # Hold this process's lock until the attempt ends, so that its other changes of topics cannot fail the commit.
+        await tx.hold(topic_list.updating)
         await tx.prefetch([topic_list.path, self._cluster.leader_epoch.path])
         stored = await topic_list.read_in(tx)
         if not self._cluster.is_controller:  # the role may have passed on during the waits above
@@ -73,6 +74,7 @@ class Controller:
         await self._cluster.until(lambda: bool(self._pending_topics()))
         pending_before = {(topic.id, topic.state) for topic in self._pending_topics()}
         await asyncio.sleep(FINISH_AFTER_SECONDS)
+        # A topic with another id or state than before has begun a new operation, which gets its own time.
         overdue = [topic for topic in self._pending_topics() if (topic.id, topic.state) in pending_before]
         await self._cluster.catalog.finish_all(overdue, _log_failure)
 
@@ -84,5 +86,6 @@ class Controller:
 
 
 def _log_failure(name: str, error: BookKeeperError | None) -> None:
+    """Receive the outcome for one topic from `finish_all`, in which `error` is None after a success."""
     if error is not None:
         log.warning("cannot finish the change or deletion of topic %s yet: %s", name, error)

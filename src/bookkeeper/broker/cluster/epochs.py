@@ -40,9 +40,11 @@ UNKNOWN_EPOCH = -1
 def first_assignment_epoch(record_epoch: int) -> int:
     """Return the lowest assignment epoch that belongs to a record epoch.
 
-    In a new cluster, both counters start at the same value. A restore makes the assignment epoch skip ahead.
+    Until the first restore, that is the record epoch itself. After a restore, it skips ahead, past the values that
+    changes of leader may have used since the backup.
     """
-    # A record epoch is the number of a block of ledger ids. A new cluster uses block 0, or on etcd block 1.
+    # The high bits of a ledger id, which are its record epoch, are also called its *block*. A new cluster starts in
+    # block 0, or on etcd in block 1, and only a restore moves it to a higher one.
     was_restored = record_epoch > LAST_INITIAL_BLOCK
     if not was_restored:
         return record_epoch
@@ -61,11 +63,12 @@ class AssignmentEpoch(NamedTuple):
     """The lowest leader epoch of any partition."""
 
     def epoch_of(self, topic: Topic, partition: int) -> int:
-        """Return a partition's leader epoch."""
+        """Return a partition's leader epoch: the one stored in its topic, kept between `floor` and `latest`."""
         has_own_epoch = partition < len(topic.leader_epochs)  # false until the controller has stored one
         if not has_own_epoch:
             return self.latest
-        own = min(topic.leader_epochs[partition], self.latest)  # a backup may have copied the topic after the counter
+        # A restored topic can be ahead of `latest`, if the backup copied the topic later than the counter.
+        own = min(topic.leader_epochs[partition], self.latest)
         return max(own, self.floor)
 
 
@@ -139,6 +142,9 @@ class LeaderEpoch:
     async def catch_up(self) -> None:
         """Advance this broker's record epoch to at least that of the newest record that any broker has served.
 
+        Requests that commit or fetch offsets need this. A commit without an epoch gets this broker's, for example, and
+        would be rewound if that were outdated.
+
         A record's epoch is the high bits of its ledger's id, and those bits only grow. So no record has a higher epoch
         than the id of the cluster's next ledger, which this method reads from the metadata store.
 
@@ -175,7 +181,7 @@ class LeaderEpoch:
 
         After a restore, this raises the floor, and thus the leader epoch of every partition.
         """
-        # Taken before reading the store: a concurrent read could raise it above `rows`, as if after a restore.
+        # A stored value below this one proves a restore, but only if the store is read afterwards. So take it first.
         highest_seen = self.assignment
 
         async def advance(rows: Rows) -> Rows:
@@ -189,9 +195,9 @@ class LeaderEpoch:
         self._observe(updated)
 
     async def publish(self) -> None:
-        """Wait until this broker raises the record epoch, and then store it for the other brokers.
+        """Store this broker's record epoch for the other brokers, as soon as it rises or else after `CHECK_SECONDS`.
 
-        Waits at most `CHECK_SECONDS`, because the ledgers of writers other than brokers can also raise the epoch.
+        The periodic check finds a higher epoch that only the ledgers of native writers have so far.
         """
         await first_completed([self._raised.wait(), asyncio.sleep(CHECK_SECONDS)])
         self._raised.clear()

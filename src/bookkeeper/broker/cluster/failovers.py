@@ -26,19 +26,20 @@ class Failovers:
 
     def __init__(self, namespace: Namespace, cluster: Cluster) -> None:
         self.latest_at = -math.inf
-        """When the partitions of a failed broker last got new leaders."""
+        """When the partitions of a failed broker last got new leaders. Older metadata of producers is outdated."""
         self._runtime = namespace.context.runtime
         self._cluster = cluster
         self._clean_stops = Table(namespace.context.tree, f"{namespace.path}/{DIRECTORY}/stops")
+        """The node id of each broker that has lately stopped cleanly, by the name of its registration."""
 
     async def notice_next(self) -> None:
         """Wait until a broker has left and its partitions have new leaders. If it has failed, update `latest_at`."""
         cluster = self._cluster
         await cluster.until(self._has_replaced_a_broker)
         clean_stops = await self._clean_stops.read()
-        # This broker's own registration is among the departed ones if it has had to register again.
+        # `departed` collects the registrations that have ended, including this broker's own if it has registered again.
         others = [node for node in cluster.departed.values() if node.id != cluster.node_id]
-        cluster.departed.clear()
+        cluster.departed.clear()  # so that the next call waits for another departure
         has_failure = any(_registration_name(node) not in clean_stops for node in others)
         if has_failure:
             self.latest_at = self._runtime.now()
@@ -48,6 +49,7 @@ class Failovers:
         cluster = self._cluster
         if not cluster.departed:
             return False
+        # `offline` lists a topic's partitions whose leader is not among the running brokers.
         return not any(topic.offline(cluster.brokers) for topic in cluster.topics.values())
 
     async def announce_clean_stop(self) -> None:
