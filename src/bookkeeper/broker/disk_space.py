@@ -47,6 +47,8 @@ WARNING_SECONDS = 60.0
 
 
 class _Room(NamedTuple):
+    """A bookie's *room*: its headroom and its margin, in bytes."""
+
     headroom: float
     margin: float
 
@@ -81,6 +83,7 @@ class DiskSpace:
 
         # The estimate of the headroom: the last measurement, less what was accepted since.
         self._rooms: dict[BookieId, _Room] = {}
+        """Each bookie's room at the last measurement."""
         self._room = _UNLIMITED
         """The room of the machine whose becoming read-only would stop all writes."""
         self._measured_at = -math.inf
@@ -143,7 +146,10 @@ class DiskSpace:
         return is_near_margin or is_outdated
 
     def _update_averages(self) -> None:
-        """Add the bytes since the last check to each topic's moving average. Forget topics below one byte."""
+        """Let each topic's `_average_bytes` decay, and add its bytes since the last check. Forget those below one byte.
+
+        At a steady rate, this decaying sum settles at the rate times `AVERAGE_SECONDS`.
+        """
         now = self._runtime.now()
         decay = math.exp((self._checked_at - now) / AVERAGE_SECONDS)
         self._checked_at = now
@@ -167,7 +173,10 @@ class DiskSpace:
         self._measured_at = self._runtime.now()
 
     async def _ask(self, bookie: BookieId) -> _Room | None:
-        """Return a bookie's headroom. If it does not respond, return its previous one, if any."""
+        """Ask a bookie for its room, which is `_UNLIMITED` if its response has none.
+
+        If the request fails or times out, return the bookie's previous room, or None if there is none.
+        """
         with suppress(TimeoutError, BKError):
             async with asyncio.timeout(CHECK_SECONDS):
                 info = await self._client.context.bookies.request(bookie, GetBookieInfoRequest(HEADROOM))

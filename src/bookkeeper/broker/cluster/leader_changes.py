@@ -23,10 +23,12 @@ def plan_leader_changes(
 ) -> LeaderChanges:
     """Balance all `topics` over the `brokers`, and return the resulting changes to those in `names`.
 
+    The controller names all topics. A broker that creates topics names only those, and leaves the rest unchanged.
+
     `epoch` is the current assignment epoch: the counter from which a partition takes its leader epoch when it gets a
     leader. It must rise with a change of leader, so that clients can tell the new metadata from the old.
     """
-    balanced = assign(topics, brokers)
+    balanced = assign(topics, brokers)  # the topics with their new leaders, except those being deleted
     old_and_new = [(topics[name], balanced[name]) for name in names if name in balanced]
     raises_epoch = any(_needs_higher_epoch(old, new, broker_count=len(brokers)) for old, new in old_and_new)
     new_epoch = next_epoch(epoch) if raises_epoch else epoch
@@ -42,18 +44,20 @@ def plan_leader_changes(
 def _needs_higher_epoch(old: Topic, new: Topic, *, broker_count: int) -> bool:
     """Return whether the change of a topic's leaders must raise the assignment epoch.
 
-    A partition that moves between brokers always needs that. One that gets its first leader needs it only if there are
-    other brokers, which may have announced it to clients without a leader.
+    Clients discard late metadata by its lower epoch. So a partition that moves between brokers always needs a higher
+    one. So does a partition that gets its first leader, because a late response of another broker may still show it
+    without one. Only a lone broker can omit that second case.
     """
     if broker_count == 1:
-        return bool(describe_moves(old, new))  # whether any partition moves
+        return bool(describe_moves(old, new))  # whether any partition moves, which leaves out first leaders
     return old.leaders != new.leaders
 
 
 def with_epochs(old: Topic, new: Topic, *, epoch_before: int, epoch_after: int) -> Topic:
     """Return `new` with a leader epoch for each partition, given the assignment epoch before and after the change.
 
-    A partition that keeps its leader also keeps the epoch that clients know.
+    A partition that keeps its leader also keeps the epoch that clients know. That is its stored one, if it has one.
+    Topics that release 0.6.0 has written have none, and brokers announce the assignment epoch in its place.
     """
     epochs = []
     for partition, leader in enumerate(new.leaders):
@@ -62,7 +66,7 @@ def with_epochs(old: Topic, new: Topic, *, epoch_before: int, epoch_after: int) 
         elif partition < len(old.leader_epochs):
             epochs.append(old.leader_epochs[partition])
         else:
-            epochs.append(epoch_before)  # without a stored epoch, it was announced with the assignment epoch
+            epochs.append(epoch_before)  # none is stored, so clients know this one
     return replace(new, leader_epochs=tuple(epochs))
 
 

@@ -39,7 +39,7 @@ class Membership:
         """Join the cluster under these advertised addresses. Raises the errors of `Registration.register`."""
         cluster = self._cluster
         instance_id = await self._namespace.client.context.driver.instance_id()
-        cluster.cluster_id = instance_id or "bookkeeper"
+        cluster.cluster_id = instance_id or "bookkeeper"  # a store that was never initialised has no instance id
         cluster.endpoints = endpoints
         await self._registration.register()
         self._start_tasks()
@@ -48,13 +48,17 @@ class Membership:
         await cluster.await_leaders(list(cluster.topics))
 
     def _start_tasks(self) -> None:
-        """Repeat each of a member's steps in a task of its own, until `stop`. The keys name them in the log."""
+        """Repeat each of a member's steps in a task of its own, until `stop`. The keys name them in the log.
+
+        Each step first waits until it has work, and one that fails is retried.
+        """
         cluster = self._cluster
         steps: dict[str, Callable[[], Awaitable[None]]] = {
             "registering the broker": self._registration.renew,
             "watching the topics": self._follow_topics,
             "watching the brokers": self._follow_brokers,
             "watching replication factors": self._follow_factors,
+            # `follow` adopts the epochs that other brokers store, and `publish` stores this broker's for them.
             "watching the leader epoch": lambda: cluster.leader_epoch.follow(cluster.refresh),
             "storing the leader epoch": cluster.leader_epoch.publish,
             "assigning partitions": self._controller.assign_leaders,

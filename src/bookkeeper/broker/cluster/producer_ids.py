@@ -74,7 +74,9 @@ class ProducerIds:
     async def _reserve_block(self, tx: TreeTransaction) -> int:
         """Advance the stored counter past a new block, and return the block's first id."""
         first_unreserved = self._first_unreserved(await tx.get(self._path))
-        clock_bound = self._runtime.wall_ms() * IDS_PER_MS  # in case a restore has set the counter back
+        # A restore may have set the counter back. `_next` then keeps the block above this broker's earlier ids, and
+        # the clock keeps it above those of other brokers.
+        clock_bound = self._runtime.wall_ms() * IDS_PER_MS
         first = max(first_unreserved, self._next, clock_bound)
         counter = _Counter(next=first + BLOCK_SIZE, token=self._runtime.uuid())
         tx.put(self._path, _COUNTER.encode(counter))

@@ -69,14 +69,15 @@ class Registration:
         raise StartConflictError("could not get a node id: set node.id")
 
     async def _update_leader_epoch(self) -> None:
-        """Bring this broker's leader epochs and the stored ones up to date, since a restore may have raised them.
+        """Learn the current record epoch, and bring this broker's epochs and the stored ones into agreement.
 
-        The epoch of new records is the high bits of a new ledger's id. So this allocates an id, but creates no ledger.
+        The record epoch is defined as the high bits of a new ledger's id, which every metadata restore raises. To see
+        those bits, this allocates an id, but creates no ledger.
         """
         leader_epoch = self._cluster.leader_epoch
         ledger_id = await self._namespace.context.ledgers.reserve_id()
         leader_epoch.advance_to_ledger(ledger_id)
-        await leader_epoch.synchronise()
+        await leader_epoch.synchronise()  # raises whichever side is behind: this broker or the store
 
     async def _try_to_register(self) -> bool:
         """Choose a node id, and register under it. Return whether this broker then holds that id."""
@@ -118,22 +119,23 @@ class Registration:
         cluster = self._cluster
         stops_serving = cluster.until(lambda: cluster.withdrawn or not cluster.active)
         await first_completed([registration.lost.wait(), stops_serving])
-        # Note who has the node id before the view changes again: a rival, or else this broker or nobody.
-        holder = cluster.brokers.get(cluster.node_id)
+        # Read this before `leave` lets the view change. The view may still show this broker's own registration.
+        holder_of_id = cluster.brokers.get(cluster.node_id)
         if not cluster.withdrawn:  # a withdrawal is deliberate
             log.warning("broker %d has lost its registration and serves nothing until it is back", cluster.node_id)
-        cluster.lost_at = self._namespace.context.runtime.now()
+        cluster.lost_at = self._namespace.context.runtime.now()  # unless it is back soon, the broker drops its clients
         await self.leave()
-        if holder is not None:
-            await self._wait_if_duplicate(holder, ended=registration)
+        if holder_of_id is not None:
+            await self._wait_if_duplicate(holder_of_id, ended=registration)
 
     async def _wait_if_duplicate(self, holder: Node, *, ended: EphemeralNode) -> None:
         """If the `holder` of this broker's node id is a newer broker with the same addresses, wait until it has left.
 
-        Each would take the other for its own previous run, so they would take the id from each other forever.
+        `ended` is the registration that this broker has just given up. Without the wait, each broker would mistake the
+        other for its own previous run, and they would take the id from each other forever.
         """
         cluster = self._cluster
-        is_newer = age_rank(holder.path) > age_rank(ended.path)
+        is_newer = age_rank(holder.path) > age_rank(ended.path)  # the rank is the record's sequence number
         has_same_address = holder.endpoints == cluster.endpoints
         if is_newer and has_same_address:
             log.error("another broker advertises %s: give each broker its own address", holder.address)
@@ -157,13 +159,15 @@ class Registration:
         return await self._namespace.context.tree.create_ephemeral(self.directory, name_prefix, node.encode())
 
     async def _with_own_id(self, stored: Rows) -> Rows:
-        """Choose this broker's node id, and return the table of node ids by address that includes it.
+        """Choose this broker's node id, and return what to store in place of the table of node ids by address.
 
-        The running brokers go to the table's end, so that its first rows are those unused for the longest time.
+        The table's rows are ordered. Those of running brokers move to the end, so that the first ones have been unused
+        for the longest time, and are the first to be dropped.
         """
         cluster = self._cluster
         registered = {str(address): node.id for node in cluster.brokers.values() for address in node.endpoints.values()}
-        own_id = self._choose_id({**stored, **registered})  # a restored table may lack running brokers
+        # The registrations override the table, which after a restore may lack running brokers.
+        own_id = self._choose_id({**stored, **registered})
         own = {str(address): own_id for address in cluster.endpoints.values()}
         running = registered | own
         return _stopped_rows(stored, running) | running

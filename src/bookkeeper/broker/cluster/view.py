@@ -42,6 +42,7 @@ class Cluster:
 
     def __init__(self, namespace: Namespace, on_change: Callable[[], None]) -> None:
         self.leader_epoch = LeaderEpoch(namespace)
+        """Tracks the two counters behind Kafka's leader epochs: the record epoch and the assignment epoch."""
         self.catalog = BrokerCatalog(namespace, self.leader_epoch, self._leader_candidates)
 
         # The cluster, as last read from the metadata store.
@@ -56,7 +57,7 @@ class Cluster:
         self.brokers: dict[int, Node] = {}
         """The running brokers by node id, oldest first."""
         self.departed: dict[int, Node] = {}
-        """The registrations that have ended since `Failovers` last checked, by node id."""
+        """The registrations that have ended, by node id. `Failovers` checks whether they failed, and clears this."""
 
         # This broker.
         self.node_id = NO_BROKER
@@ -64,7 +65,7 @@ class Cluster:
         """This broker's advertised addresses, by listener name."""
         self.registration: EphemeralNode | None = None
         self.lost_at: float | None = None
-        """When this broker lost its registration, until it has a new one."""
+        """When this broker lost its registration; None once it has a new one. Until then, its clients may be reset."""
         self.withdrawn = False
         """Whether this broker stays unregistered, because it is cut off from the bookies or `demoted`."""
         self.demoted = False
@@ -157,7 +158,7 @@ class Cluster:
 
     @property
     def epoch(self) -> int:
-        """The leader epoch of new records and commits."""
+        """The record epoch: the leader epoch of new records and commits."""
         return self.leader_epoch.value
 
     @property
@@ -178,6 +179,7 @@ class Cluster:
             return
         if epoch > self.highest_epoch:
             raise KafkaError(Code.UNKNOWN_LEADER_EPOCH)
+        # A restore raises the record epoch, and makes all leader epochs skip to a value that derives from it.
         if epoch < first_assignment_epoch(self.epoch):
             raise KafkaError(Code.FENCED_LEADER_EPOCH)
 
@@ -222,37 +224,38 @@ class Cluster:
         """Return the topics together with the assignment epoch that belongs to their leaders, and the brokers.
 
         If topics were paired with the epoch of another moment, one leader epoch could be announced with two leaders.
-        But they are separate records, which a round reads concurrently. So each round only confirms an earlier
-        *candidate* pair: first the cached one, and then the result of the previous round.
+        But they are separate records, which a round reads concurrently. So a round's result is only a *candidate* pair,
+        which the next round must verify. The first candidate is the cached pair.
 
-        A candidate is confirmed if the round finds the same epoch, and one of these holds:
+        A candidate is verified in either of two ways:
 
-        - The round also finds the same topics. This is the usual case, in which nothing has changed.
-        - This call has read the candidate's topics, between two reads of that epoch. So a refresh ends even while
-          the topics keep changing.
+        - The next round finds the same epoch and the same topics. This is the usual case: nothing has changed.
+        - Its epoch was also read both before and after its round. The epoch then did not change while the topics were
+          read, whatever has happened to them since. So a refresh ends even while the topics keep changing.
 
-        The brokers come from the confirming round. Being newer than the topics, they include every running leader.
+        The brokers come from the last round. Being newer than the topics, they include every running leader.
         """
         candidate_topics = self.catalog.topic_list.cached
         candidate_epoch = self.leader_epoch.stored
-        epoch_was_read_first = False  # whether `candidate_epoch` was known before this call read `candidate_topics`
+        epoch_preceded_topics = False  # whether `candidate_epoch` was also read before the candidate's round
         for _ in range(MAX_ATTEMPTS):
             latest = await self._read_round(with_factors=self._has_new_topic(candidate_topics))
             same_epoch = latest.assignment_epoch == candidate_epoch
             same_topics = latest.topics is candidate_topics  # the topic list returns the same object until it changes
-            if same_epoch and (same_topics or epoch_was_read_first):
+            if same_epoch and (same_topics or epoch_preceded_topics):
                 return _Snapshot(candidate_topics, candidate_epoch, latest.brokers)
             candidate_topics = latest.topics
             candidate_epoch = latest.assignment_epoch
             # An unchanged epoch was known before this round. A changed one was read concurrently with the topics.
-            epoch_was_read_first = same_epoch
+            epoch_preceded_topics = same_epoch
         raise KafkaError(Code.LEADER_NOT_AVAILABLE, "the leaders keep changing")
 
     async def _read_round(self, *, with_factors: bool) -> _Snapshot:
-        """Read all parts of a snapshot concurrently, so they may be from different moments.
+        """Read the topics, the assignment epoch and the brokers concurrently, so they may be from different moments.
 
         `with_factors` also reloads the replication factors. A new topic needs that, because their watch may lag.
         """
+        # Given the known brokers, `read_brokers` reads only the registrations that are new.
         epoch_and_brokers = both(self.leader_epoch.read_assignment(), read_brokers(self._namespace, self.brokers))
         if with_factors:  # `overlapped` runs both at once, and returns only the second one's result
             epoch_and_brokers = overlapped(self.refresh_factors(), epoch_and_brokers)
@@ -269,13 +272,13 @@ class Cluster:
         """Return `topics`, with those in `_just_created` marked as ready.
 
         Their creation is complete, but `topics` may have been read while it was still in progress. A topic then has
-        the state `CHANGING`, and counts no partitions yet. `when_ready` gives it its final state and count.
+        the state `CHANGING`, and its `partitions`, the number in service, is 0. `when_ready` sets both final values.
         """
         ready = {}
         for topic_id in self._just_created:
             name = self.names.get(topic_id, "")
             topic = topics.get(name)
-            if topic is None or topic.id != topic_id:  # it was deleted, and perhaps created again
+            if topic is None or topic.id != topic_id:  # it was deleted since, or its name has passed to another
                 continue
             is_being_created = topic.state is State.CHANGING and topic.partitions == 0
             if is_being_created:
@@ -328,7 +331,8 @@ class Cluster:
     async def await_created(self, created: Sequence[Topic]) -> None:
         """Like `await_leaders`, for topics that this broker has just created.
 
-        If the view has their leaders already, this marks the topics as ready without reading the store.
+        A creation first stores a topic with its leaders, then creates the streams, and then stores the topic as ready.
+        If the view has seen the first of these writes, this applies the last one to it, without reading the store.
         """
         if not created:
             return

@@ -84,7 +84,7 @@ def check_batch(
     agreed_time: Callable[[], tuple[int, int] | None],
     decompressor: Decompressor,
 ) -> None:
-    """Check one partition's batch of a Produce request, and change it to the form in which consumers get it.
+    """Check one partition's batch of a Produce request, and rewrite it in place to the form that consumers get.
 
     `admission` has the topic's rules. `agreed_time` returns the earliest and latest value of the current time on which
     the cluster's machines agree, or None if that is unknown. Raises `KafkaError` if the batch is refused.
@@ -104,6 +104,7 @@ def check_batch(
     # Apply the topic's rules. With `LogAppendTime`, the producer's timestamps are replaced, and so are not checked.
     uses_append_time = admission.replaces_times
     time_range = None if uses_append_time else (summary.min_time, summary.max_time)
+    # What the rules apply to: the batch's size, its largest record, its timestamps, and whether all records have keys.
     totals = _new(BatchSummary, (len(data), summary.largest, time_range, summary.all_keyed))
     own_clock = (now_ms, now_ms)  # the earliest and the latest value of the current time
     violation = admission.check(totals, own_clock)
@@ -112,7 +113,8 @@ def check_batch(
     if uses_append_time:
         _set_append_time(batch, now_ms)
 
-    # Rebuild the batch only if some consumer cannot decompress it, or if its header must change.
+    # Compress the records again if some consumer cannot decompress them. Otherwise keep them, and replace the header
+    # only if it needs the append time, has flags to drop, or misstates the highest timestamp of the records.
     has_flags = batch.attributes != codec  # any bit besides the codec's, such as TRANSACTIONAL
     if not is_portable(codec, data):
         _rewrite(batch, compress(codec, batch.records))
@@ -143,14 +145,15 @@ def unpack_batch(batch: ProducedBatch, admission: Admission, decompressor: Decom
 def validate_in_steps(batch: ProducedBatch) -> Iterator[None]:
     """Validate an unpacked batch's records ahead of `check_batch`. Raises `KafkaError`.
 
-    If they are many, this yields before each step.
+    A step covers about `STEP_BYTES`. If there is more than one, this yields before each, so that the caller can let
+    other clients run.
     """
     try:
         validator = transcode.Validator(batch.records, batch.start, batch.record_count, batch.base_time)
         is_large = len(batch.records) > STEP_BYTES
         if is_large:
             yield  # decompressing them was a step too
-        while validator.advance(STEP_BYTES):
+        while validator.advance(STEP_BYTES):  # True while records are left
             yield
     except ValueError as error:
         raise _malformed(error) from None
@@ -176,17 +179,17 @@ def _framing_error(data: bytes) -> KafkaError:
 def _raise_if_confirmed(violation: Violation, admission: Admission, batch: BatchSummary, agreed: Clock | None) -> None:
     """Raise the error for a violation of a topic's rules, unless only this broker's clock has caused it.
 
-    This broker's clock may be wrong, and producers drop a refused batch. So a timestamp is checked again, against the
-    time on which the cluster's machines have `agreed`. While the agreed time is unknown, producers get an error on
-    which they retry.
+    This broker's clock may be wrong, and producers drop a refused batch. So after a bad timestamp, the `batch` is
+    checked again, against the time on which the cluster's machines have `agreed`. If that time is unknown (None), the
+    error is NOT_ENOUGH_REPLICAS, only because producers retry on it.
     """
     if violation.fault is not Fault.TIMESTAMP:
         raise _refusal(violation)
     if agreed is None:
         raise KafkaError(Code.NOT_ENOUGH_REPLICAS, "a timestamp is far from this broker's time, which is unconfirmed")
-    confirmed = admission.check(batch, agreed)
-    if confirmed:
-        raise _refusal(confirmed)
+    violation_at_agreed_time = admission.check(batch, agreed)
+    if violation_at_agreed_time:
+        raise _refusal(violation_at_agreed_time)
 
 
 def _refusal(violation: Violation) -> KafkaError:
@@ -195,15 +198,16 @@ def _refusal(violation: Violation) -> KafkaError:
 
 def _set_append_time(batch: ProducedBatch, now_ms: int) -> None:
     """Give all records of a batch the broker's time, as a topic with `LogAppendTime` asks."""
-    batch.append_time = now_ms
-    batch.reported_time = now_ms
+    batch.append_time = now_ms  # also marks the batch as having such a time
+    batch.reported_time = now_ms  # for the Produce response
+    # The times from which the new header and the stream's transaction ids are derived.
     batch.base_time = now_ms
     batch.summary.first_time = now_ms
     batch.summary.max_time = now_ms
 
 
 def _rewrite(batch: ProducedBatch, records: bytes) -> None:
-    """Rebuild a batch around these records, with the attributes and times that consumers get.
+    """Replace `batch.data` with a new header for consumers, followed by `records`, which are in the batch's codec.
 
     The broker itself leaves aborted records out of a fetch, so consumers get no batch with the flag `TRANSACTIONAL`.
     From here on, only `transactional_id` shows that the batch is in a transaction.
@@ -224,7 +228,8 @@ def _rewrite(batch: ProducedBatch, records: bytes) -> None:
         batch.record_count,
     )
     batch.data = kafka_header.assemble(fields, records, offset=0, epoch=0)  # neither is known until it is appended
-    if not batch.codec:  # `batch.records` is then the old `batch.data`, header included, and would keep that in memory
+    # Without compression, `batch.records` is the same object as `batch.data`. Keep it so, to free the old bytes.
+    if not batch.codec:
         batch.records = batch.data
 
 
@@ -236,9 +241,10 @@ def build_batch(
     `offset` is its base offset, and `epoch` its leader epoch. `append_time` says that the topic has `LogAppendTime`.
     Codec 0 means no compression.
     """
-    has_one_append_time = append_time and records.same_time  # the flag gives all records the batch's `max_time`
+    # With the flag, consumers give every record the batch's `max_time`. So it is set only if their times are equal.
+    has_one_append_time = append_time and records.same_time
     attributes = LOG_APPEND_TIME if has_one_append_time else 0
-    last_offset_delta = records.span - 1  # the span includes missing offsets
+    last_offset_delta = records.span - 1  # `span` counts all offsets covered, even those without a record
     fields = BatchFields(attributes, last_offset_delta, records.base_time, records.max_time, record_count=records.count)
     # `records.out` has room for the header, followed by the records.
     if codec:
@@ -259,7 +265,10 @@ def empty_batch(offset: int, end: int, epoch: int) -> bytes:
 
 
 def control_batch(offset: int, epoch: int) -> bytes:
-    """Return a commit marker of no transaction. Consumers continue after it, and so pass the missing offsets before."""
+    """Return a batch with a commit marker that belongs to no transaction, and that applications never see.
+
+    A fetch uses it to move consumers past offsets without records, because some clients mishandle an `empty_batch`.
+    """
     fields = BatchFields(
         attributes=TRANSACTIONAL | CONTROL,
         last_offset_delta=0,
@@ -274,7 +283,7 @@ def control_batch(offset: int, epoch: int) -> bytes:
 
 def compress(codec: int, records: bytes) -> bytes:
     """Compress the records of a batch at a fast level. Without a known codec, return them unchanged."""
-    libraries: Any = cramjam
+    libraries: Any = cramjam  # has a submodule for each codec; `Any` exempts their calls from type checks
     if codec == GZIP:
         return bytes(igzip.compress(records, 1, mtime=0))
     if codec == SNAPPY:

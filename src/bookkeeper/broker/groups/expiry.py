@@ -16,7 +16,8 @@ def last_use(group: StoredGroup) -> int:
 def lower_future_times(group: StoredGroup, now_ms: int) -> None:
     """Lower those of a group's times that lie in the future to `now_ms`, so that they do not put off its expiry.
 
-    A time can lie in the future if it was stored while the broker did not know the time on which the cluster agrees.
+    A coordinator stores an upper bound of the current time, so that a wrong clock cannot expire offsets early. While
+    it does not know the time on which the cluster's machines agree, that bound lies far in the future.
     """
     group.time_ms = min(group.time_ms, now_ms)
     for partition, committed in group.offsets.items():

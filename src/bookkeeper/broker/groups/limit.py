@@ -28,10 +28,14 @@ class GroupLimit:
         self._now = now
         self._warned_at = -math.inf
         self.unstored: dict[str, str] = {}
-        """The creators of the admitted groups that have stored nothing yet, by group id."""
+        """The creators of the admitted groups that have stored nothing yet, by group id. The coordinator removes a
+        group from here when it first stores it, or drops it as unused."""
 
     def admit(self, group_id: str, principal: str, stored: Mapping[str, StoredGroup]) -> None:
-        """Note who creates a group. Raises `KafkaError` if that user may have no more."""
+        """Count a new group that the user `principal` creates, or raise `KafkaError` if the limit forbids it.
+
+        `stored` has the partition's stored groups by id.
+        """
         total = len(stored) + len(self.unstored)
         if total >= self._limit and not self._may_use_reserve(principal, stored, total):
             self._warn(principal)

@@ -36,14 +36,17 @@ class _Reported(NamedTuple):
 
 
 async def group_metrics(coordinators: Collection[Coordinator], topics: Mapping[str, Topic], out: Exposition) -> None:
-    """Export the members and the committed offsets of as many groups as the bounds allow."""
+    """Export the members and the committed offsets of as many groups as the bounds on series allow.
+
+    Also export how many groups are left out, and how many coordinators are loading or have just failed to write.
+    """
     out.gauge("broker_loading_coordinators", sum(not coordinator.is_loaded for coordinator in coordinators))
     out.gauge("broker_unwritable_coordinators", sum(coordinator.is_unwritable for coordinator in coordinators))
     active: list[_Reported] = []
     idle: list[_Reported] = []
     abandoned = 0
     for coordinator in list(coordinators):
-        async for name, stored in groups_in_steps(coordinator.stored):
+        async for name, stored in groups_in_steps(coordinator.stored):  # lets the event loop run in between
             live = coordinator.groups.get(name)
             if live is not None and live.members:
                 active.append(_Reported(name, stored, members=len(live.members), last_use_ms=0))

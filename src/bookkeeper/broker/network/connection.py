@@ -102,7 +102,8 @@ class _Pending:
 def _is_offset_query(api: Api, body: Message) -> bool:
     """Whether a request only asks for an offset of one partition.
 
-    librdkafka sends such a request for each partition that has a new leader, and each waits for that one's recovery.
+    librdkafka sends such a request for each partition that has a new leader, and each waits for its partition's
+    recovery. They may overlap, so that those waits do not add up.
     """
     if api.name not in ("ListOffsets", "OffsetForLeaderEpoch"):
         return False
@@ -133,7 +134,7 @@ class Connection(asyncio.Protocol):
         self._login = Login(service, listener)
         self._access = Access(service.authorizer, ANONYMOUS, "")
         self._account: Account | None = None
-        """The account of the latest request."""
+        """The account of the latest request: the broker's record of that client's work, bytes and quotas."""
         self._client_id: str | None = None
         """The client id for which that account was chosen, or None if the next request must choose again."""
 
@@ -143,8 +144,12 @@ class Connection(asyncio.Protocol):
         self._reading = True
         """False while reading the socket is paused."""
         self._needed = 0
-        """How many bytes the next request needs: its whole size, or that of a header until the header has arrived.
-        It is 0 from the start of a request until the connection is free to start another."""
+        """How many bytes the next request needs. It passes through three values:
+
+        - 0, until the connection is free to start that request.
+        - The size of a header, until the header has arrived.
+        - The request's whole size.
+        """
         self._reserved = 0
         """The bytes of the next request that are charged to the `receiving` pool."""
         self._always_allowed_size = min(SMALL_REQUEST, service.config.socket_request_max_bytes)
@@ -178,6 +183,7 @@ class Connection(asyncio.Protocol):
         self._unsent_since = 0.0
         """When the write buffer last became full. The time until it drains shows how fast the client reads."""
         self._response_limit = ResponseLimit(service.config.fetch_max_bytes)
+        """The size limit for the next Fetch response, which adapts to how fast the client reads."""
         self._flush_is_scheduled = False
 
         # For `check_deadlines`.
@@ -211,8 +217,8 @@ class Connection(asyncio.Protocol):
         self._established = True
         if not self._listener.sasl:
             try:
-                self._login.without_sasl(transport)
-            except ValueError as error:
+                self._login.without_sasl(transport)  # the user is that of the TLS certificate, or else anonymous
+            except ValueError as error:  # no rule maps the certificate to a user
                 self._reject("authentication", str(error))
             self._apply_login()  # does nothing after a rejection, which leaves no user
 
@@ -222,10 +228,11 @@ class Connection(asyncio.Protocol):
         if len(service.connections) >= service.max_connections:
             self._reject("limit", f"the broker has {service.max_connections} connections (max.connections)")
             return False
-        if service.awaits_revocations:  # a metadata restore may have brought back access that was since revoked
+        # Restored ACLs and users may grant access that was revoked after the backup, until rolling forward ends.
+        if service.awaits_revocations:
             self._reject("restore", "the restored ACLs and users wait for `bookkeeper metadata roll-forward`")
             return False
-        service.connections[self] = None
+        service.connections[self] = None  # a dict that serves as an ordered set
         return True
 
     def _apply_login(self) -> None:
@@ -242,7 +249,7 @@ class Connection(asyncio.Protocol):
         self._cancel_long_poll()
         # The transport has dropped its write buffer. As if that had drained, free its memory and start requests again.
         self.resume_writing()
-        self._flush()
+        self._flush()  # writes nothing now, but releases a closing connection whose requests have all ended
 
     def _cancel_long_poll(self) -> None:
         """End the long poll in flight, if there is one, without a response."""
@@ -276,9 +283,9 @@ class Connection(asyncio.Protocol):
         """Close the connection at once, without its pending responses."""
         self._closing = True
         if self._lost:
-            self._release()
+            self._release()  # the socket is closed already, so no `connection_lost` will follow
         elif self._transport is not None:
-            self._transport.abort()
+            self._transport.abort()  # leads to `connection_lost`
 
     def reset_if_older(self, time: float) -> None:
         """Close the connection with a TCP reset if it was opened by `time`.
@@ -295,7 +302,10 @@ class Connection(asyncio.Protocol):
         self.abort()
 
     def _note_rejection(self, reason: str, detail: str) -> None:
-        """Count and log that the broker closes the connection. After 100 for one reason, few are warnings."""
+        """Count a connection that the broker closes under the category `reason`, and log the `detail`.
+
+        To keep the log small, only a category's first 100 and then every 1000th are warnings.
+        """
         count = self._service.rejected.get(reason, 0) + 1
         self._service.rejected[reason] = count
         is_warning = count <= 100 or count % 1000 == 0
@@ -326,6 +336,7 @@ class Connection(asyncio.Protocol):
         elif self._is_idle_too_long(now):
             self.close()
 
+        # A producer whose batches `_refresh` refuses is disconnected at `close_at`, once it has all its responses.
         must_force_refresh = now >= self._refresh.close_at
         if must_force_refresh and not self._pending:
             self.close()
@@ -367,7 +378,10 @@ class Connection(asyncio.Protocol):
             self._process()
 
     def _process(self) -> None:
-        """Start the buffered requests that may start now, and pause or resume reading the socket."""
+        """Start the buffered requests that may start now, and then decide whether to read on, pause or close.
+
+        Every event that may let a request start calls this, such as new bytes, the end of a request or free memory.
+        """
         if self._closing or self._processing:
             return
         self._processing = True
@@ -404,20 +418,24 @@ class Connection(asyncio.Protocol):
             self._transport.pause_reading()
 
     def _reserve_received(self) -> bool:
-        """Reserve memory for the part of a large request that has arrived. Return whether to keep reading."""
+        """Reserve memory for the part of a large request that has arrived. Return whether to keep reading.
+
+        A connection may always buffer the size of one `SMALL_REQUEST`. It reads beyond that only to complete a large
+        request that is next to start, and charges that request's bytes to the `receiving` pool.
+        """
         buffered = self._received.size
         if buffered < _SIZE_BYTES + SMALL_REQUEST:
             return True  # this much needs no memory from the pool
-        arrived = min(buffered, self._needed)  # of the next request; `_needed` is 0 until that request may start
-        if arrived < _SIZE_BYTES + SMALL_REQUEST:
-            return False  # enough small requests are buffered, or the next one may not start yet
+        bytes_of_next = min(buffered, self._needed)  # 0 until the next request may start
+        if bytes_of_next < _SIZE_BYTES + SMALL_REQUEST:
+            return False  # the next request is small, or may not start yet
 
         service = self._service
         if not self._reserved:
             self._active_at = self._now()  # `HOLD_SECONDS` count from here
-        service.receiving.take(arrived - self._reserved)
-        self._reserved = arrived
-        if arrived == self._needed:
+        service.receiving.take(bytes_of_next - self._reserved)
+        self._reserved = bytes_of_next
+        if bytes_of_next == self._needed:
             return False  # the request is complete, and must start before more is read
         return service.receiving.free > 0 or self._overdraw_or_wait()
 
@@ -460,11 +478,10 @@ class Connection(asyncio.Protocol):
             self._scheduler.switch(previous_account)
 
     def _frame_next_request(self) -> bool:
-        """Set `_needed` to the next request's size, as far as it is known. Return whether that much has arrived.
+        """Return whether the connection is free to start a request, and the next one has arrived whole.
 
-        Raises `CloseConnection` if the size is invalid.
+        If the connection is free, this also updates `_needed`. Raises `CloseConnection` if the size is invalid.
         """
-        # While no request may start, return False and leave `_needed` as it is.
         if self._closing or self._blocking is not None or len(self._pending) >= MAX_IN_FLIGHT:
             return False
         is_throttled = self._unmute_timer is not None
@@ -476,7 +493,7 @@ class Connection(asyncio.Protocol):
             self._needed = self._bare_token_size()
         elif received.size < _HEADER.size:
             self._needed = _HEADER.size  # first wait for the header, which has the size
-        elif self._needed <= _HEADER.size:  # the header is here, and no earlier call has taken a larger size from it
+        elif self._needed <= _HEADER.size:  # the header has arrived, and `_needed` has no body size in it yet
             size, key, _version, _correlation_id = _HEADER.unpack_from(received.peek(_HEADER.size), received.start)
             self._needed = _SIZE_BYTES + size
             is_ordinary_size = _HEADER.size <= self._needed <= self._always_allowed_size
@@ -571,13 +588,14 @@ class Connection(asyncio.Protocol):
         """Move the connection to the account for this client id, and charge further work to the new account."""
         accounts = self._service.accounts
         user = self._login.user
+        # Before the login, all connections of a host share one account, whatever client ids they claim.
         client = Client(UNAUTHENTICATED, self._host) if user is None else Client(user, client_id)
         previous = self._account
         self._account = accounts.connect(client)
         self._client_id = client_id
         if previous is not None:
             accounts.disconnect(previous)
-        self._scheduler.switch(self._account)
+        self._scheduler.switch(self._account)  # `_start_requests`, within which this runs, switches back
 
     def _decode(self, key: int, version: int, data: bytes, start: int, end: int) -> _Decoded | None:
         """Decode a request. For a large one, return None and keep it buffered until a background task decodes it.
@@ -585,7 +603,7 @@ class Connection(asyncio.Protocol):
         Raises `CloseConnection` if the request is malformed.
         """
         if key == _API_VERSIONS and version > VERSIONS["ApiVersions"][1]:
-            # Kafka's rule for a client that is too new: respond in version 0, with an error and the supported versions.
+            # Kafka's rule for a client that is too new: use version 0, in which `_dispatch` responds with an error.
             version = 0
         try:
             api = find_api(key, version)
@@ -611,7 +629,10 @@ class Connection(asyncio.Protocol):
             self.close()
 
     def _run_incrementally(self, account: Account, work: Work) -> None:
-        """Decode or encode a large message in a task of its own. No request starts until that ends."""
+        """Run `work` in a task of its own. No request starts until that ends.
+
+        `work` decodes or encodes a large message, and pauses between its steps so that other clients can run.
+        """
 
         async def run() -> None:
             try:
@@ -643,10 +664,10 @@ class Connection(asyncio.Protocol):
         self._pending.append(pending)
         self._bytes_in_flight += pending.size
 
-        # True if the client's metadata predates another broker's failure, so that its batches must be refused.
-        # `_refresh` sees every request, to learn which library the client uses and when it last asked for metadata.
-        is_outdated = self._refresh.refuses(api.name, body, pending.started, self._service.failed_over_at)
-        fields = (
+        # `refuses` returns True if the client's metadata predates another broker's failure, so that its batches must
+        # be refused. It is called for every API, because it notes the client's library and its last Metadata request.
+        has_outdated_metadata = self._refresh.refuses(api.name, body, pending.started, self._service.failed_over_at)
+        request_fields = (  # in the order in which `Request` declares them
             body,
             version,
             client_id,
@@ -656,9 +677,9 @@ class Connection(asyncio.Protocol):
             account,
             self._opened_at,
             self._response_limit.max_bytes,
-            is_outdated,
+            has_outdated_metadata,
         )
-        request: Request[Any] = tuple.__new__(Request, fields)  # much faster than calling the class
+        request: Request[Any] = tuple.__new__(Request, request_fields)  # much faster than calling the class
         reply = partial(self._reply, pending)
         if api.name == "Produce":
             continues_in_task = self._start_produce(pending, request, reply)
@@ -675,6 +696,7 @@ class Connection(asyncio.Protocol):
         account.produced_bytes += pending.size
         if account.limiters is not None:  # the client has quotas
             self._throttle(pending)  # already now, because further Produce requests would start before the response
+        # The handler returns None once it has started all batches. Either way, it calls `reply` when the request ends.
         remaining_work = self._service.produce(request, reply)
         if remaining_work is None:
             return False
@@ -686,7 +708,7 @@ class Connection(asyncio.Protocol):
     def _dispatch(self, api: Api, request: Request[Any], reply: Reply) -> None:
         """Serve a request other than Produce: at once, or in a task."""
         if api.name == "ApiVersions":
-            is_too_new = request.version > api.version
+            is_too_new = request.version > api.version  # `_decode` has then chosen the API's version 0
             reply({"error_code": Code.UNSUPPORTED_VERSION if is_too_new else Code.NONE, "api_keys": _API_KEYS})
         elif api.name.startswith("Sasl"):
             reply(self._authenticate(api, request.body))
@@ -736,6 +758,7 @@ class Connection(asyncio.Protocol):
 
     def _authenticate(self, api: Api, body: Message) -> Message:
         """Return the response to SaslHandshake or SaslAuthenticate. After a failure, the connection closes."""
+        # One message serves both APIs, since each encodes only its own fields. `mechanisms` is SaslHandshake's.
         response: Message = {"mechanisms": self._login.mechanisms}
         try:
             if api.name == "SaslHandshake":
@@ -745,14 +768,16 @@ class Connection(asyncio.Protocol):
                 self._apply_login()
         except KafkaError as error:
             self._note_rejection("authentication", str(error))
-            self._closing = True  # the response is still sent
+            self._closing = True  # `_flush` closes the socket after this response
             response |= error.fields()
         return response
 
     def _bare_token_size(self) -> int:
         """Return how many bytes are needed for the next SASL token, which comes without a request header.
 
-        A prefix gives the token's size, and counts too. Until the prefix has arrived, the result is only its size.
+        Clients send such *bare* tokens after version 0 of SaslHandshake. Each has a size prefix, which the result
+        includes. Until the prefix has arrived, the result is the size of the prefix alone.
+
         Raises `CloseConnection` if the token is too large, or the client has gone.
         """
         received = self._received
@@ -847,8 +872,11 @@ class Connection(asyncio.Protocol):
             self._soon(self._flush_and_continue)
 
     def _encode(self, pending: _Pending, response: Message) -> None:
-        """Set `pending.response`, with the time for which the client is throttled. A large one is set later."""
-        if pending.account.limiters is not None:
+        """Encode a response into `pending.response`. A task does so later if the response is large.
+
+        If the client exceeds its quotas, this also mutes the connection, and the response says for how long.
+        """
+        if pending.account.limiters is not None:  # the client has quotas
             throttle_ms = math.ceil(1000 * self._throttle(pending))
             response = response | {"throttle_time_ms": min(throttle_ms, MAX_THROTTLE_MS)}
         try:
@@ -883,12 +911,12 @@ class Connection(asyncio.Protocol):
             return
 
         if pieces:
-            transport.writelines(pieces)
+            transport.writelines(pieces)  # calls `pause_writing` if the buffer fills up, which clears `_writable`
             size = sum(map(len, pieces))
             if not self._writable:  # they stay in the transport's buffer, and hold memory until `resume_writing`
                 self._unsent += size
                 self._service.sending.take(size)
-            elif size > SMALL_REQUEST:  # a large response has left at once, so the next may be allowed to be larger
+            elif size > SMALL_REQUEST:  # the client keeps up with large responses, so Fetch responses may grow
                 self._response_limit.note_sent(size, seconds=0.0)
         if is_finished:
             transport.close()
@@ -898,8 +926,12 @@ class Connection(asyncio.Protocol):
         self._unsent_since = self._now()
 
     def resume_writing(self) -> None:
-        """Called when the transport's buffer has drained. Free the responses' memory, and start further requests."""
+        """Free the memory of the unsent responses, and start further requests.
+
+        The transport calls this when its buffer has drained, and `connection_lost` when that was dropped.
+        """
         self._writable = True
+        # How long the buffer took to drain sets the size limit of the next Fetch response.
         self._response_limit.note_sent(self._unsent, seconds=self._now() - self._unsent_since)
         self._service.sending.release(self._unsent)
         self._unsent = 0
