@@ -29,8 +29,8 @@ class Login:
     def without_sasl(self, transport: asyncio.BaseTransport) -> None:
         """Take the user from the client's TLS certificate. Without one, the user is ANONYMOUS.
 
-        Raises `ValueError` if no rule maps the certificate's subject, and permissions depend on the name. If only
-        quotas do, such a client is ANONYMOUS too.
+        The rules of `ssl.principal.mapping.rules` turn the certificate's subject into the user's name. If none matches,
+        the user is also ANONYMOUS, unless the broker grants permissions by name: then this raises `ValueError`.
         """
         certificate = None
         if self._listener.tls:
@@ -42,7 +42,7 @@ class Login:
             self.user = self._service.mapping_rules.user(subject_name(certificate))
         except ValueError:
             authorizer = self._service.authorizer
-            if authorizer.enabled or authorizer.super_users:
+            if authorizer.enabled or authorizer.super_users:  # ACLs and super users both depend on names
                 raise
             self.user = ANONYMOUS
 
@@ -52,7 +52,8 @@ class Login:
             raise self._unexpected_request()
         if mechanism not in self.mechanisms:
             raise KafkaError(Code.UNSUPPORTED_SASL_MECHANISM, f"the listener does not offer {mechanism}")
-        assert self._service.users is not None
+        assert self._service.users is not None  # only SASL listeners offer mechanisms, and those need the users
+        # The UUID is the server's nonce for SCRAM.
         self._exchange = Authentication(mechanism, self._service.users, self._service.runtime.uuid())
         self.expects_bare_token = version == 0
 

@@ -1,7 +1,9 @@
 """Lets other clients and connections run during the long work of a request's handler (spec broker §7.3).
 
-These functions wait for a turn once the request's client has used up its slice of time. Outside a handler, and within
-the slice, they only let the event loop run now and then.
+The scheduler lets a client work on the event loop for a *slice* of some milliseconds. Once that is used up, these
+functions wait for the client's next turn. Within the slice, they only let the event loop run now and then.
+
+`task_scheduler` holds None in a task that takes no turns, as outside a handler. Such a task never uses up a slice.
 """
 
 from __future__ import annotations
@@ -67,7 +69,7 @@ async def gather_paced(call: Callable[[T], Awaitable[R]], items: Iterable[T], li
     The calls run in tasks of their own, whose time is charged to the caller's client too.
     """
     scheduler = task_scheduler.get()
-    account = None if scheduler is None else scheduler.current
+    account = None if scheduler is None else scheduler.current  # the client for which the caller works, if any
 
     async def call_one(item: T) -> R:  # `Scheduler.run` needs a coroutine, and `call` may return any awaitable
         return await call(item)
@@ -76,6 +78,7 @@ async def gather_paced(call: Callable[[T], Awaitable[R]], items: Iterable[T], li
         await asyncio.sleep(0)
         if scheduler is None or account is None:  # the caller takes no turns
             return await call(item)
+        # This waits for the client's turn if necessary, and charges the call's time to the client.
         return await scheduler.run(account, partial(call_one, item))
 
     return await gather_bounded(call_in_turn, items, limit)

@@ -1,7 +1,9 @@
 """Turns a segment's stored entries into Kafka batches, for fetches that miss the tail cache. No I/O.
 
 A producer's batch that was stored as it came is served so, if the consumer is to get all of it. Other records are
-built into new batches.
+built into new batches, one at a time, by a `RecordsBuilder`. It converts records from the stream's encoding to Kafka's.
+
+A *position* here is no DLSN, but a record's number within its segment, counted from 1.
 """
 
 from __future__ import annotations
@@ -45,6 +47,9 @@ class ReadOptions(NamedTuple):
 class BatchCollector:
     """Collects the records of one read as Kafka batches, compressed with their producer's codec.
 
+    The constructor takes the read's segment and offsets, but none of its entries. Pass the same read to `add`, which
+    converts those, and then get the batches from `finish`.
+
     `is_first` says that the caller has no batch of this partition yet, and so needs at least a part of an entry.
     """
 
@@ -64,14 +69,15 @@ class BatchCollector:
         self._stop = read.stop
         """No entry that starts at or after this offset may be collected."""
         self._hidden_positions = tuple(self._position_of(bound) for bound in read.visibility.bounds)
-        """The start and the end of each range of aborted records, which the builder leaves out."""
+        """The ranges of aborted records, which the builder leaves out, as start, end, start, end and so on."""
 
         self._finished: list[bytes] = []
         self._finished_bytes = 0
-        """Their size before compression, except for batches that are served as they were stored."""
+        """The size of the finished batches: before compression for a built one, and as stored for any other."""
         self._stored_bytes = 0
+        """The size of the entries so far, as the ledger has them."""
         self._decompressed_bytes = 0
-        """With `_stored_bytes`, the size of the entries so far after and before decompression, for `stored_share`."""
+        """Their size after this collector has decompressed them. A batch that is served whole counts as stored."""
 
         self._base_offset = read.offset
         """The first offset of the batch that is being built."""
@@ -90,7 +96,8 @@ class BatchCollector:
         """Return an empty builder for the batch that starts at `_base_offset`. It reuses the buffer of the last one."""
         self._builder_is_stale = False
         first_position = self._position_of(self._base_offset)
-        min_txid = self._segment.first_txid  # the builder raises any lower transaction id to this one
+        # A record without a timestamp is dated by its txid. One that has no txid either gets the segment's first.
+        min_txid = self._segment.first_txid
         may_have_gaps = self._segment.survivors is not None  # only compaction leaves positions without a record
         return RecordsBuilder(
             self._keyed, first_position, min_txid, may_have_gaps, self._buffer, self._hidden_positions
@@ -137,8 +144,9 @@ class BatchCollector:
     def _add_entry(self, entry: EntrySpan) -> None:
         """Collect the records of one ledger entry, in the cheapest way that its format allows.
 
-        A producer's batch is served as it is, if possible. Otherwise the entry is unwrapped, and its encoded records go
-        to the builder. They are decoded first only if they are compacted and have append times, or if they nest others.
+        1. A producer's batch is served as it is, if possible.
+        2. Otherwise the entry is unwrapped, and its records go to the builder, still encoded.
+        3. Two kinds of entry must be decoded before that. See the branches at the end.
         """
         segment = self._segment
         data = memoryview(entry.frame)[entry.start : entry.end]
@@ -151,7 +159,7 @@ class BatchCollector:
         records: bytes | memoryview = data
         codec = 0
         if segment.enveloped:  # its entries start with a header, and may be compressed
-            records = open_entry(data)
+            records = open_entry(data)  # without the header, decompressed, and in the stream's encoding
             codec = producer_codec(data)
         self._stored_bytes += len(data)
         self._decompressed_bytes += len(records)
@@ -167,10 +175,10 @@ class BatchCollector:
         start = end - len(records)
 
         is_compacted = segment.survivors is not None
-        if is_compacted and self._options.append_time:
+        if is_compacted and self._options.append_time:  # it may mix append times, and a batch has only one
             self._add_original_entries(entry, codec)
         elif has_record_sets(buffer, start, end):  # records that nest others, which the builder cannot unpack
-            self._add_decoded(decode_stored(segment, entry.copy()).users())
+            self._add_decoded(decode_stored(segment, entry.copy()).users())  # all but the control records
         else:
             self._add_encoded(buffer, start, end, codec)
 
@@ -188,10 +196,11 @@ class BatchCollector:
 
         If it was not, the caller rebuilds it from its records, unless `full` is set: then it is left to a later read.
         """
-        stored = open_unconverted(entry)
-        batch_start, records_before, record_count = locate(stored)
-        batch = memoryview(stored)[batch_start:]
-        first_offset = self._segment.sequence_id + records_before
+        # After its header, the entry has a control record and then the batch.
+        body = open_unconverted(entry)
+        batch_start, earlier_records_in_segment, record_count = locate(body)
+        batch = memoryview(body)[batch_start:]
+        first_offset = self._segment.sequence_id + earlier_records_in_segment
         end_offset = first_offset + record_count
 
         codec = producer_codec(entry)
@@ -218,7 +227,7 @@ class BatchCollector:
 
         if self._builder.span:  # a batch is being built, and comes before this one
             self.finish()
-        self._finished.append(with_offset(batch, first_offset, self._epoch))
+        self._finished.append(with_offset(batch, first_offset, self._epoch))  # sets both in the batch's header
         self._finished_bytes += len(batch)
         self._stored_bytes += len(batch)
         self._decompressed_bytes += len(batch)
@@ -251,6 +260,8 @@ class BatchCollector:
             self.full = True
             return
 
+        # The builder skips aborted records, and those before the batch's first offset. It stops at the first record
+        # that would exceed the limit, but always takes at least one.
         added_all = builder.add(buffer, start, end, batch_limit)
         self.full = not added_all
         consumer_knows_codec = options.zstd or codec != ZSTD

@@ -2,6 +2,8 @@
 
 Each step reads stored entries of one segment, and converts them. A response takes further steps if a segment ends, or
 if compression leaves room.
+
+A *gap* is a range of offsets that have no records to serve, as after compaction or an aborted transaction.
 """
 
 from __future__ import annotations
@@ -75,6 +77,7 @@ class BatchReader:
         records_end = offset  # after the last record found, whereas `offset` also passes missing ones
         deadline = self._now() + FILL_SECONDS
         while True:
+            # Take a step. The first one with batches is always kept.
             try:
                 step = await self._step(offset, options._replace(max_bytes=step_bytes), is_first=not found)
             except BookKeeperError:
@@ -89,6 +92,7 @@ class BatchReader:
             offset = step.next_offset
             records_end = max(records_end, step.records_end)
 
+            # Stop at the end of the log, or at the last stable offset if only committed records are wanted.
             readable_end = self._log.end if options.stable is None else options.stable
             if offset >= readable_end:
                 log_ends_with_gap = records_end < offset
@@ -137,9 +141,10 @@ class BatchReader:
         )
 
     def _read_ahead(self, read: SegmentRead, next_offset: int, max_bytes: int) -> bool:
-        """Have the entries after a read fetched in the background if the consumer will want them. Return whether so.
+        """Start fetching the entries after a read, if the consumer will want them. Return whether that was started.
 
-        The consumer continues at `next_offset`, and takes `max_bytes` at a time, counted before compression.
+        The consumer continues at `next_offset`, and takes `max_bytes` at a time, counted before compression. It is
+        expected back only if the read is *sequential*: it has continued a recent one, or came from an offloaded file.
         """
         next_is_aborted = not read.visibility.shows(next_offset)  # the next read skips aborted records unread
         is_at_segment_end = read.segment.completed and next_offset >= end_offset(read.segment)
@@ -161,7 +166,8 @@ class BatchReader:
         next_segment = await self._log.completed_segment_at(step.next_offset)
         if next_segment is None:
             return False
-        return has_room_and_time or not next_segment.stored_records  # one without records needs no room
+        # A segment without records adds nothing to the response, so pass it even without room or time.
+        return has_room_and_time or not next_segment.stored_records
 
     async def _end_with_marker(self, batches: list[bytes], *, records_end: int, log_end: int, room: int) -> Batches:
         """Add a commit marker at the last of the missing offsets that end the log.

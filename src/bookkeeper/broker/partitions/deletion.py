@@ -32,14 +32,14 @@ async def delete_records(partition: Partition, requested: int) -> int:
         new_start = max(offset, partition_log.start)  # retention may have advanced it meanwhile
         position = await partition_log.position_at(new_start)
         await _check_subscribers(partition_log, position)
-        # `frees` announces the call of `free` below, so that one receipt lets a restore repeat both steps.
+        # Each of the two steps needs a receipt, from which a restore repeats it. With `frees`, one covers both.
         await truncation.truncate(position, offset=new_start, frees=True)
 
-    # Then delete the segments before the new start. This also runs if the log already started at `offset`: the request
-    # may be a retry, whose first attempt ended between the two steps.
+    # Then free the space, by deleting the truncated segments. Unlike the first step, this also runs if the log already
+    # starts at `offset`: the request may be a retry, whose first attempt ended between the two steps.
     if offset >= partition_log.start:
         await truncation.free()
-        await partition_log.refresh()
+        await partition_log.refresh()  # so that `start` shows the truncation
         _log_space_in_use(partition_log)
     return partition_log.start
 

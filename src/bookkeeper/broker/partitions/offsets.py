@@ -4,6 +4,9 @@ They raise `KafkaError` if the partition is not ready, and the errors of reading
 
 A partition has an `appender` while this broker holds its stream's writer. Otherwise another client may be appending,
 and the end of the log that this broker knows may be outdated.
+
+Even a broker with an appender may have been replaced by another leader, without knowing it yet. The writer's
+`confirm_ownership` asks the metadata store, and raises in that case.
 """
 
 from __future__ import annotations
@@ -20,18 +23,19 @@ class TimedOffset(NamedTuple):
 
 
 async def high_watermark(partition: Partition) -> int:
-    """Return the partition's current high watermark."""
+    """Return the partition's current high watermark, and bring `partition.log` up to date for that."""
     others_may_write = partition.appender is None
+    # A log that is not loaded yet needs no reload, because `ready` waits for its first load.
     if others_may_write and partition.log.loaded:
         await partition.log.refresh()
-    await partition.ready()
+    await partition.ready()  # also waits for the recovery of a broker's open segment that the reload has revealed
     return partition.log.end
 
 
 async def is_out_of_range(partition: Partition, offset: int) -> bool:
     """Return whether an offset is certainly past the end. A wrong True makes consumers skip or repeat records."""
     if partition.appender is not None:
-        await partition.appender.writer.confirm_ownership()  # or another leader may have appended records
+        await partition.appender.writer.confirm_ownership()  # proves that no other leader has moved the end
         return offset > partition.log.end
     if not partition.end_is_known:  # the log is still being loaded or recovered
         return False
@@ -40,7 +44,7 @@ async def is_out_of_range(partition: Partition, offset: int) -> bool:
 
 
 async def highest_position(partition: Partition) -> int:
-    """Return an offset that no consumer has passed. Consumers go back to it after a change of leader.
+    """Return the highest offset that a consumer can have reached. A new leader sends any consumer beyond it back to it.
 
     That is the high watermark if this broker has the writer. Otherwise it also counts the records beyond the last add
     confirmed, which an earlier leader may have served.
@@ -48,7 +52,7 @@ async def highest_position(partition: Partition) -> int:
     await high_watermark(partition)  # called only to bring `partition.log` up to date
     if partition.appender is None:
         return await partition.log.end_with_unconfirmed_records()
-    await partition.appender.writer.confirm_ownership()  # or another leader may have appended records
+    await partition.appender.writer.confirm_ownership()  # proves that no other leader has moved the end
     return partition.log.end
 
 
@@ -69,7 +73,8 @@ async def first_with_highest_time(partition: Partition) -> TimedOffset | None:
 async def _make_records_searchable(partition: Partition) -> int:
     """Make all acknowledged records visible to stream readers. Return the writer's last txid, or 0 without a writer.
 
-    A stream stores a record's time as its *txid*, and is searched by that.
+    A search by time uses *txids*: a broker stores the highest timestamp so far as each record's txid. So the result
+    helps to locate the record with the highest timestamp.
     """
     await partition.ready()
     flushed_txid = 0

@@ -52,7 +52,8 @@ class Partition:
         self.admission = Admission(topic, shared.cluster.largest_record)
 
         name = topic.stream(index)
-        # The log runs its background tasks with `repeat`, which its lower layer cannot import.
+        # The log caps the epochs of its records at the broker's leader epoch.
+        # It runs its background tasks with `repeat`, which its lower layer cannot import.
         # Both the log and `stable` call `changed` when they have changed.
         self.log = PartitionLog(shared.namespace.context, name, shared.cluster.leader_epoch, repeat, self.changed)
         self.reader = BatchReader(shared, self.log)
@@ -69,7 +70,7 @@ class Partition:
         self.stopped: KafkaError | None = None
         """The error for all further requests, once the partition is out of service."""
         self.on_next_change: dict[Callable[[], None], None] = {}
-        """Each is called once, when the end of the log or the state of the partition next changes."""
+        """An ordered set. Each is called once, when the end of the log or the state of the partition next changes."""
 
         # Use and health.
         self.opened_at = now()
@@ -88,6 +89,7 @@ class Partition:
         """When `report_missed` may log again."""
 
         self.tasks = TaskScope(shared.runtime, f"partition {name}")
+        # This loads the log and keeps it current. `interval` is only the shortest pause before it starts again.
         following = repeat(f"reading the segments of {name}", self._follow_segments, interval=0.1)
         self.tasks.spawn(following, name="follow")
 
@@ -232,9 +234,13 @@ class Partition:
     # --- producers and transactions ---
 
     def track_transactions(self) -> None:
-        """Start following the last stable offset, which a partition without transactions does not need."""
+        """Start following the last stable offset, which a partition without transactions does not need.
+
+        Call this only while `stable.in_use` is false. It sets that flag, and so runs once for a partition.
+        """
+        # If the log may already have transactions, the offset is unknown until the task below has searched them.
         self.stable.enable(had_transactions=self.log.transactional)
-        if not self.tasks.closed:
+        if not self.tasks.closed:  # a partition that is being closed starts no task
             following = repeat(f"following the transactions of {self.log.name}", self.stable.maintain)
             self.tasks.spawn(following, name="transactions")
 
@@ -242,7 +248,10 @@ class Partition:
         """Add an aborted transaction's records to the index of aborted ones. Raises `BookKeeperError`.
 
         This first makes sure that no batch of the transaction is still on its way into the log, which the index would
-        miss. The result is the stamp of the transaction's first record in this partition, and the one after its last.
+        miss.
+
+        Returns the stamp of the transaction's first record in this partition, and the one after its last. Both are 0 if
+        no record was found.
         """
         await self.ready()
         appender = self.appender
@@ -256,7 +265,8 @@ class Partition:
         await appender.durable()
         if appender is not self.appender:
             raise KafkaError(Code.NOT_LEADER_OR_FOLLOWER, "the partition's writer has changed")
-        written_ranges = appender.extents.stamps(key)  # the transaction's records that this writer has stored
+        # `stable` finds the transaction's records in earlier writers' segments, but must be given this writer's.
+        written_ranges = appender.extents.stamps(key)
         return await self.stable.hide(key, written_ranges)
 
     async def producers(self) -> list[tuple[int, int, int, int]]:
@@ -274,8 +284,11 @@ class Partition:
     async def _highest_forgotten_id(self, state_was_deleted: bool) -> int:
         """Return the highest producer id whose sequence numbers this partition may have lost, or -1 if it lost none.
 
-        This is asked if the log has no producer state. That state may have been deleted with old segments, or with an
-        earlier stream of the same name. Any producer so far may then have written here.
+        `load_producers` calls this if it finds no producer state. Normally no producer has then written here. But any
+        producer so far may have, if the state can have been deleted:
+
+        - with old segments of this stream, which `state_was_deleted` says, or
+        - with an earlier stream of the same name.
         """
         if state_was_deleted or await self.log.stream.name_was_used():
             return await self._shared.producer_ids.highest()

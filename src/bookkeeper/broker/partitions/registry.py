@@ -1,4 +1,8 @@
-"""The table of the partitions that are open on this broker (spec broker §6.3)."""
+"""The table of the partitions that are open on this broker (spec broker §6.3).
+
+A write is *cold* if it is a partition's first batch, and must wait for a writer to open. Several cold writes to one
+topic start a *prefetch*, which opens the writers of its other partitions before their batches arrive.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +56,8 @@ class Partitions:
         assert not self.open  # on leaving the cluster, `cluster_changed` has retired every partition
         if self._closing:
             await asyncio.wait(self._closing)
-        for _ in range(2):  # the first call only notes which files are idle
+        # Close all offloaded files. Each call closes those that were not read since the call before, so it takes two.
+        for _ in range(2):
             await self._shared.archives.close_idle()
 
     def get(self, name: str, index: int, leader_epoch: int = -1) -> Partition:
@@ -73,8 +78,8 @@ class Partitions:
         """Put a partition into service. Raises `KafkaError` unless it exists, and this broker leads it."""
         cluster = self._shared.cluster
         topic = cluster.topics.get(name)
-        # An inactive broker's list of topics may be outdated, so it never calls a partition unknown. It leads none, and
-        # so sends the client to another broker below.
+        # A broker is *active* while it is registered in the metadata store. Otherwise its list of topics may be
+        # outdated, so it calls no partition unknown. It then leads none, and the second check sends the client away.
         if cluster.active and not _is_open_to_clients(topic, index):
             raise KafkaError(Code.UNKNOWN_TOPIC_OR_PARTITION)
         if topic is None or not cluster.leads(topic, index):
@@ -86,19 +91,19 @@ class Partitions:
 
     def append(self, partition: Partition, batch: ProducedBatch, done: Outcome) -> None:
         """Append a batch to a partition that `get` has just returned, and call `done` exactly once."""
-        writer = self._writers[partition]
-        if not writer.was_written:
-            writer.was_written = True
+        manager = self._writers[partition]
+        if not manager.was_written:  # only the partition's first batch counts towards a prefetch
+            manager.was_written = True
             if partition.appender is None:
                 self._count_cold_write(partition.topic)
-        writer.append(batch, done)
+        manager.append(batch, done)
 
     def _count_cold_write(self, topic: Topic) -> None:
-        """Note that a partition's first batch must wait for a writer. After several, open the topic's other writers."""
-        count = 1
+        """Count a cold write to a topic, and start a prefetch when the count reaches `PREFETCH_AFTER`."""
+        increment = 1
         if self._runtime.buggify("broker: prefetch", 0.2):  # only in simulations, so that they prefetch more often
-            count = PREFETCH_AFTER
-        self._cold_writes[topic.id] += count
+            increment = PREFETCH_AFTER
+        self._cold_writes[topic.id] += increment
         if self._cold_writes[topic.id] == PREFETCH_AFTER:  # a higher count starts no second prefetch
             self._tasks.spawn(self._prefetch_writers(topic), name=f"prefetch {topic.name}")
 
@@ -108,9 +113,9 @@ class Partitions:
         async def prefetch(index: int) -> None:
             if not self._shared.cluster.leads(topic, index):
                 return
-            writer = self._writers[self.get(topic.name, index)]
-            if not writer.was_written:
-                await writer.open_early()
+            manager = self._writers[self.get(topic.name, index)]  # `get` opens the partition if necessary
+            if not manager.was_written:
+                await manager.open_early()
 
         try:
             await gather_bounded(prefetch, range(topic.partitions), CONCURRENT_WRITERS)
@@ -132,9 +137,9 @@ class Partitions:
         for deleted_id in self._cold_writes.keys() - topic_ids:
             del self._cold_writes[deleted_id]
 
-        for partition, writer in list(self._writers.items()):
-            if cluster.leads(partition.topic, partition.index):
-                writer.set_topic(cluster.topics[partition.topic.name])
+        for partition, manager in list(self._writers.items()):
+            if cluster.leads(partition.topic, partition.index):  # false too if the topic was deleted or created again
+                manager.set_topic(cluster.topics[partition.topic.name])  # updates the partition and its writer
             else:
                 self._retire(partition, Code.NOT_LEADER_OR_FOLLOWER)
 
@@ -143,10 +148,10 @@ class Partitions:
         if partition.stopped is not None:
             return
         del self.open[partition.topic.name, partition.index]
-        writer = self._writers.pop(partition)
+        manager = self._writers.pop(partition)
         error = KafkaError(code)
         partition.stop(error)
-        writer.refuse_waiting(error)
+        manager.refuse_waiting(error)
         task = self._runtime.spawn(partition.close(), name=f"closing {partition.log.name}")
         self._closing[task] = None
         task.add_done_callback(self._closing.pop)

@@ -88,7 +88,8 @@ class WriterManager:
         """Queue a batch, and wake the task that opens a writer and appends it. A blocked partition may refuse it."""
         is_queued = self._waiting.add(batch, done)
         if not is_queued:
-            # The queue may be empty now, but a writer must still open. Otherwise the batch's retry is refused too.
+            # The partition stays blocked until a writer takes batches, so the retry would be refused too. Hence a
+            # writer must open even if the queue is empty.
             self._is_opening_early = True
         self._partition.writer_wanted.set()
         self._batches_arrived.set()
@@ -100,9 +101,10 @@ class WriterManager:
         """Give the partition its topic's current metadata, and reconfigure the writer if necessary."""
         partition = self._partition
         old = partition.topic
-        # A topic is not READY while a change is being applied to its streams, and `_follow_policy` must read their
-        # settings only afterwards. A quick change can end before this broker has seen it begin: hence `has_changed`.
+        # Wake `_follow_policy` when a change of the topic is complete, because only then do its streams have their new
+        # settings. The topic is not READY during the change.
         was_changing = old.state is not TopicState.READY
+        # A quick change can end before this broker has seen it begin, and then shows only in its result.
         has_changed = topic.configs != old.configs or min_quorums(topic) != min_quorums(old)
         if topic.state is TopicState.READY and (was_changing or has_changed):
             self._reconfigured.set()
@@ -155,13 +157,13 @@ class WriterManager:
     async def _wait_for_writer_request(self) -> None:
         """Wait until `writer_wanted` is set, and clear it. Reload the log if it could mislead `_needs_writer`."""
         await self._partition.writer_wanted.wait()
+        # Without batches, a writer is needed only to recover an open segment. If this manager has had a writer, the
+        # cached log may still show that writer's segment as open, although it is completed.
         if self._has_tried_writer and not self._expects_batches():
-            # Only an open segment could call for a writer. But the cached log may still show the segment that this
-            # broker's previous writer has completed, so reload the log. Needless queueing for the lock would make a
-            # deletion of the stream fail.
+            # Find out, because needless queueing for the lock would make a deletion of the stream fail.
             with suppress(StreamNotFoundError):
                 await self._log.refresh()
-        self._partition.writer_wanted.clear()
+        self._partition.writer_wanted.clear()  # last: the caller's check also covers requests made during the reload
 
     def _needs_writer(self) -> bool:
         """Return whether there are batches to append, or another broker's segment to recover."""
@@ -182,11 +184,12 @@ class WriterManager:
         turn = Turn(self._shared.turns.opening)
 
         async def confirm_leadership() -> None:
-            """Raise `KafkaError` unless this broker still leads the partition. Runs before locking and recovering.
+            """Get the turn back if it was given up, and raise `KafkaError` unless this broker is still the leader.
 
-            A deposed broker must not make the leader give up the lock, nor write to a topic that was created again.
+            `PartitionWriter.open` calls this before it locks the stream, and again before it recovers it. A deposed
+            broker must not make the leader give up the lock, nor write to a topic that was created again.
             """
-            await turn.take()  # again, if it was given up
+            await turn.take()  # does nothing if the turn is held
             await self._shared.cluster.confirm(partition.topic, partition.index)
 
         try:
@@ -200,14 +203,18 @@ class WriterManager:
 
     async def _load_recovered_state(self, writer: PartitionWriter) -> ProducerTable:
         """Reload the log as a new writer has recovered it, and return the state of its idempotent producers."""
-        recovered = await writer.recovered()  # the newest segments after the recovery, or none if they are unknown
-        await self._log.refresh(recovered)
+        recovered_segments = await writer.recovered()  # the newest ones after the recovery, or none if they are unknown
+        await self._log.refresh(recovered_segments)  # they can spare it a listing of the metadata store
+
+        # Producers that are found by replaying the log count as last used now. The cluster's clock gives a range for
+        # the present time, and its upper end keeps them from expiring early.
         now = await writer.clock.bounds()
         producers = await self._partition.stored_producers(now.latest)
+
         # The log and the producers' state that were just read must not come from a later writer of the stream. There
         # was none if this writer still owns the stream, and the log ends with the segment that its recovery left.
         # Otherwise ask the metadata store: `confirm_ownership` raises if another writer has opened the stream.
-        log_matches_writer = bool(recovered) and self._log.ledger_segments[-1:] == recovered[-1:]
+        log_matches_writer = bool(recovered_segments) and self._log.ledger_segments[-1:] == recovered_segments[-1:]
         if not (log_matches_writer and writer.is_owner):
             await writer.confirm_ownership()
         return producers
@@ -217,6 +224,7 @@ class WriterManager:
         partition = self._partition
         # Tell the writer whether its segments may store producers' batches as they came.
         writer.allow_batches(self._shared.cluster.stores_batches(partition.topic))
+        # Only completed segments can move to the cluster's bucket, so the bookies' disks may limit the open ones' size.
         writer.limit_size(self._shared.bucket.segment_limit)
         appender = Appender(self._shared, writer, self._log, partition.stable, producers, partition.cache_key)
         partition.appender = appender
@@ -229,7 +237,7 @@ class WriterManager:
         has_transactions = any(waiting.batch.transactional_id is not None for waiting in self._waiting.queue)
         if not has_transactions:
             self._append_waiting(appender, self._waiting.batches(), transactions={})
-        partition.changed()
+        partition.changed()  # wakes the requests that wait for the recovery, and `open_early`
         return appender
 
     async def _keep_writer(self, appender: Appender) -> None:
@@ -258,13 +266,13 @@ class WriterManager:
     async def _release(self, writer: PartitionWriter | None) -> None:
         """Close the writer, if one was opened, and ask for the next one if batches are waiting."""
         partition = self._partition
-        partition.appender = None
-        self._is_opening_early = False
-        partition.stable.set_writing(False)
+        partition.appender = None  # further batches wait for the next writer
+        self._is_opening_early = False  # `open_early` stops waiting, even if no writer could be opened
+        partition.stable.set_writing(False)  # it must find later transactions in the log, since no appender tells it
         if writer is not None and self._is_being_deleted():
             await writer.abort()  # the deletion waits for the lock, and has no use for a completed segment
         elif writer is not None:
-            await writer.close(self._shared.turns.closing)
+            await writer.close(self._shared.turns.closing)  # waits for a turn to close, and completes the segment
         if self._waiting.queue:
             partition.writer_wanted.set()
             self._batches_arrived.set()

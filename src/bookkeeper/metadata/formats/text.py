@@ -88,13 +88,13 @@ def parse_message(message: MessageType, data: bytes) -> Values:
 def _to_values(message: MessageType, parsed: Any) -> Values:
     """Convert one of the library's messages to a dict. Raises `CorruptMetadata` if a required field is unset."""
     values: Values = {}
-    for descriptor, value in parsed.ListFields():
+    for descriptor, value in parsed.ListFields():  # only the fields that are set
         field = message.by_number[descriptor.number]
         items = value if field.repeated else [value]
         for item in items:
             converted = item if field.message is None else _to_values(field.message, item)
-            message.store(values, field, converted)
-    return message.check_complete(values)
+            message.store(values, field, converted)  # sets `values[field.name]`, or appends to it if it is repeated
+    return message.check_complete(values)  # returns `values` unchanged
 
 
 @cache
