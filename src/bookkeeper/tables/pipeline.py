@@ -6,6 +6,9 @@ retry is the same as a restart, except that it stays bound to the same tables.
 The table's state has the offset that it has reached. The job also has a *subscriber* of the source's streams, whose
 position keeps retention and compaction from removing unread records. `Source.release` advances it. *Dead letters* are
 records that the job could not store. They are staged with their batch, and then copied to a table of their own.
+
+A table can *omit* fields of the records, which it then never stores. A *run* is one execution of the job, which either
+stops at the source's end or *follows* the source. In the mode `LATEST`, the table has one row per key.
 """
 
 from __future__ import annotations
@@ -63,8 +66,10 @@ class _Opened(NamedTuple):
 class Pipeline:
     """A source and its tables.
 
-    `declared` is the records' type as the user has declared it. If a pattern of topic names has selected the source,
-    `siblings` links it to the pattern's other tables.
+    - `declared`: the records' type as the user has declared it.
+    - `run`: executes the tasks that read and write the data in parallel.
+    - `on_progress`: is called before each batch and after each step, so that the job can publish `report`.
+    - `siblings`: the link to the pattern's other tables, if a pattern of topic names has selected the source.
     """
 
     def __init__(
@@ -131,6 +136,7 @@ class Pipeline:
     def _open(self, connected: Connected[Namespace]) -> _Opened:
         """Open the tables, check that this job may write them, prepare them for a run, and open the source."""
         plan = self.plan
+        # These objects do not load or create their tables yet.
         table = self._open_table(plan.table, _job(plan), self._initial_columns)
         dead_letters = None
         cleaners = {table: Cleaner(table)}
@@ -139,10 +145,10 @@ class Pipeline:
             dead_letters = self._open_table(plan.dead_letters, job, DEAD_LETTER)
             cleaners[dead_letters] = Cleaner(dead_letters)
         writer = BatchWriter(plan, self._declared, table, dead_letters, self._siblings)
-        streams = self._find_streams(connected)  # raises for a missing source, before a table is created
 
+        streams = self._find_streams(connected)  # first, so that no table is created for a missing source
         _load_and_check(cleaners.keys())
-        if table.is_new:
+        if table.is_new:  # it must not store, by oversight, the fields that related tables omit
             self._inherit_omissions(table)
             self._check_omissions(connected, table, stream=min(streams))  # any one stream of the source will do
         writer.decoding()  # called only to raise if the options do not fit the table
@@ -161,20 +167,26 @@ class Pipeline:
         `table` is the main one among the keys of `cleaners`, and `streams` are those of the source.
         """
         for written_table, cleaner in cleaners.items():
-            cleaner.discard_attempts(self.plan.history)  # deletes the files that failed attempts have left
+            # Delete the files that failed attempts have left. That can also expire old versions of the table, but not
+            # if this run is about to change `history`, the time for which they are kept.
+            cleaner.discard_attempts(self.plan.history)
             written_table.configure()  # applies the options that differ from those of the last run
         self._tell_siblings(table)
-        chosen_by_user = self._read_options.source_id
-        subscriber = chosen_by_user or self._own_subscriber(connected, table, streams)
+        users_subscriber = self._read_options.source_id  # the option `sourceId` names a subscriber
+        subscriber = users_subscriber or self._own_subscriber(connected, table, streams)
         self.report = replace(self.report, subscriber=subscriber)
-        if self.plan.mode == LATEST:  # the mode that keeps one row per key
+        if self.plan.mode == LATEST:
             self._audit_keys(table)
         return subscriber
 
     def _find_streams(self, connected: Connected[Namespace]) -> list[str]:
-        """Return the streams that the source had at the start of this run. The first call finds them, and `_end`."""
+        """Return the names of the streams that the source had at the start of this run. Raises if it is missing.
+
+        They are taken from `_end`, which has an end position for each stream. The first call sets it for the whole run.
+        """
         if self._end is None:
-            # A job that runs once stops at this end, so it waits until all acknowledged records are visible.
+            # A job that runs once stops at this end, so it first waits for acknowledged records to become visible.
+            # A following job need not wait, because a later batch reads them.
             self._end = Source(connected, self._read_options).end(acknowledged=not self.plan.follow)
         return list(self._end.positions)
 
@@ -182,7 +194,9 @@ class Pipeline:
         """Return the source from which batches are read. For a job that runs once, it stops at `_end`."""
         plan = self.plan
         end = None if plan.follow else self._end
-        # An aligned batch ends at the same time in all partitions, so that few changes of a backlog arrive late.
+        # Debezium's changes of one row can lie in several partitions, as when its primary key changes, and `LATEST`
+        # must apply them in order. An aligned batch ends at the same time in all partitions, so that few changes come
+        # in a later batch than newer ones.
         aligned = plan.debezium and plan.mode == LATEST
         return Source(
             connected, self._read_options, subscriber, end, aligned=aligned, parallelism=self._run.parallelism
@@ -195,10 +209,14 @@ class Pipeline:
         return Table(table_format, self.plan, job, columns, self._run)
 
     def _audit_keys(self, table: Table) -> None:
-        """Check that the table has one row per key, and put the findings into the report."""
-        audit_keys(table, again=not self._has_opened)  # known duplicates are counted again only at a run's start
+        """Check that the table has one row per key, and put the findings into the report.
+
+        An audit reads all keys, so the table's state keeps its result. One that has found duplicates is repeated at the
+        start of each run, but not on a retry. Duplicates raise `DoubtError`, unless the user has accepted them.
+        """
+        audit_keys(table, again=not self._has_opened)
         warnings = tuple(key_faults(table.state))
-        duplicates = table.state.duplicate_keys or 0
+        duplicates = table.state.duplicate_keys or 0  # the state has None in place of 0
         self.report = replace(self.report, key_warnings=warnings, duplicate_keys=duplicates)
 
     def _tell_siblings(self, table: Table) -> None:
@@ -216,10 +234,11 @@ class Pipeline:
         """Raise `OptionError` if a new table would store fields that another table of the same source omits.
 
         Such tables are found among the subscribers of `stream`, one of the source's streams, because the name of a
-        table's subscriber includes the fields that the table omits.
+        table's subscriber includes the fields that the table omits. Fields that the user has named in `stop_omitting`
+        are stored on purpose, and so raise no error.
         """
-        subscribers = connected.run(connected.client.subscriptions(stream).list())
-        check_other_tables(table, subscribers, parse_fields(self.plan.stop_omitting))
+        subscriber_names = connected.run(connected.client.subscriptions(stream).list())
+        check_other_tables(table, subscriber_names, parse_fields(self.plan.stop_omitting))
 
     def _own_subscriber(self, connected: Connected[Namespace], table: Table, streams: list[str]) -> str:
         """Return the name of the subscriber that belongs to this table alone.
@@ -236,12 +255,14 @@ class Pipeline:
     def _check_compaction(self, table: Table, source: Source) -> None:
         """Raise `StreamLossError` if compaction may have removed records that the table lacks, unless that is allowed.
 
-        The evidence is a subscriber that is missing or ahead of the table. So call this before `Source.release`, which
-        overwrites the subscriber's position.
+        Compaction spares the records after the subscriber's position. So a loss needs a subscriber that is missing, as
+        after a restore of the metadata, or ahead of the table, as after a rollback of the table. Call this before
+        `Source.release`, which overwrites that evidence.
         """
         # A table with one row per key needs no values that later ones have replaced, so only a lost deletion counts.
         only_deletions = self.plan.mode == LATEST
-        while table.state.offset is not None:  # None if the table has read nothing yet
+        # Repeats only if the table moves during the check. The offset is None if the table has read nothing yet.
+        while table.state.offset is not None:
             checked_offset = table.state.offset
             # Compactions before the table's start (`started_ms`) do not count: it never had the rows that they removed.
             suspect_streams = source.compacted_unread(
@@ -278,6 +299,9 @@ class Pipeline:
         """Store the next batch, if there is one. Returns whether more work is ready.
 
         The subscriber advances only in the next step, so that a commit that is overwritten meanwhile can be repeated.
+
+        *Upkeep* is the work that follows a commit, such as delivering dead letters and merging small files. It can take
+        several steps. `writer.finish` does the next part of it, and returns whether some remains.
         """
         table, writer, source, _ = self._open_or_reload(connected)
         self._check_compaction(table, source)
@@ -295,8 +319,8 @@ class Pipeline:
         else:
             self._store_batch(table, writer, source, batch, reached)
             reached = batch.end
-            upkeep_remains = writer.finish()  # this batch's upkeep, which includes what remained of the previous one
-            was_cut_short = batch.complete_as_of is None  # it does not reach the end of the source
+            upkeep_remains = writer.finish()  # again, for the new commit
+            was_cut_short = batch.complete_as_of is None  # only a batch that reaches the source's end has that time
             has_more_work = upkeep_remains or was_cut_short
 
         self._report_step(table, source, reached, has_more_work=has_more_work)
@@ -304,19 +328,21 @@ class Pipeline:
 
     def _store_batch(self, table: Table, writer: BatchWriter, source: Source, batch: Batch, reached: Offset) -> None:
         """Read the batch that follows the offset `reached`, commit it to the table, and add it to the report."""
-        # The batch may include new partitions. Give the subscriber a position at their starts, so that retention keeps
-        # their records while they are read. Its other positions stay at `reached`.
+        # `start_for` returns `reached`, plus the start of each partition that is new in this batch. Storing that as the
+        # subscriber's position makes retention keep the new partitions' records too while they are read.
         source.release(reached.start_for(batch.end))
         self._report_progress(table, lag=source.lag(reached))
         self._count(writer.store(source, batch, self.report.subscriber))
 
     def _expire_notes(self, table: Table, polled_at: float) -> None:
-        """Drop an idle table's old notes, the files that name recently changed keys. Otherwise its batches do that.
+        """Drop the table's old notes, the files that name recently changed keys, in a step without a batch.
 
-        `polled_at` is when the source was found to have no new records.
+        A batch would drop them as part of its commit. Their age is counted up to the time as of which the table has all
+        records. `polled_at` is when the source was found to have no new ones.
         """
         assert self._end is not None
-        complete_as_of = polled_at if self.plan.follow else self._end.time  # the table has all records up to this time
+        # A job that runs once does not see the records that were written after it found `_end`.
+        complete_as_of = polled_at if self.plan.follow else self._end.time
         forget_notes(table, complete_as_of)
 
     def _report_step(self, table: Table, source: Source, reached: Offset, *, has_more_work: bool) -> None:
@@ -361,7 +387,10 @@ class Pipeline:
         self._subscriber_is_behind = False
 
     def clean(self, *, last: bool) -> None:
-        """Delete the files that have expired, if that is due or this was the `last` step."""
+        """Delete the tables' expired files if that is due. After the `last` step, `conclude` and always delete them.
+
+        The report then gets the *erasure delays*: the causes that can keep deleted rows in the files for too long.
+        """
         assert self._opened is not None
         if last:
             self.conclude()
@@ -400,10 +429,11 @@ def _job(plan: TablePlan) -> dict[str, object]:
 
 def _declared_columns(plan: TablePlan, declared: DataType) -> DataType:
     """Return the columns that a table starts with: the declared fields that are not omitted and can be stored."""
-    if plan.shared:
-        return NO_FIELDS  # the tables of a pattern get their columns from the records
-    kept = Omission(parse_fields(plan.omit)).of_type(declared)
-    return storable(kept, keep_empty=False) or NO_FIELDS
+    if plan.shared:  # all topics of a pattern share the declaration, so it may name fields that this one lacks
+        return NO_FIELDS  # the table gets its columns from the records
+    not_omitted = Omission(parse_fields(plan.omit)).of_type(declared)
+    # Parquet cannot store an empty struct or a field of only nulls. Drop those; the result is None if nothing is left.
+    return storable(not_omitted, keep_empty=False) or NO_FIELDS
 
 
 def _bindings(plan: TablePlan) -> dict[str, Binding]:

@@ -23,20 +23,20 @@ class ArchiveCursor:
         """Entries that were taken from the file, and did not fit a response."""
 
     async def read(self, first_record: int, max_bytes: int) -> list[StoredRecords]:
-        """Return the next entries, up to the one that reaches `max_bytes`. The result is empty at the end of the file.
+        """Return the next entries, until they would fill `max_bytes` of a Kafka batch, or none at the file's end.
 
-        Entries that are empty or end before `first_record` are skipped. That number, like each of an entry's
+        Entries that have no records, or end before `first_record`, are skipped. That number, like each of an entry's
         `positions`, counts the segment's records from 1.
         """
         found: list[StoredRecords] = []
-        size = 0
-        while not found or size < max_bytes:  # at least one entry, even if `max_bytes` is 0
+        batch_bytes = 0
+        while not found or batch_bytes < max_bytes:  # at least one entry, even if `max_bytes` is 0
             records = await self._next_entry()
             if records is None:
                 break
             if records and records.positions[-1] >= first_record:
                 found.append(records)
-                size += sum(map(len, records.payloads)) + RECORD_OVERHEAD * len(records.payloads)
+                batch_bytes += sum(map(len, records.payloads)) + RECORD_OVERHEAD * len(records.payloads)
         return found
 
     async def _next_entry(self) -> StoredRecords | None:

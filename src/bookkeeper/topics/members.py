@@ -22,10 +22,11 @@ async def read_brokers(namespace: Streams, known: Mapping[int, Node] | None = No
 async def refuse_old_brokers(namespace: Streams) -> None:
     """Raise `OldBrokerError` while a broker of release 0.6.0 or earlier is registered."""
     brokers = await read_brokers(namespace)
-    addresses = [node.address for node in brokers.values() if node.level < LEVEL]
-    if addresses:
+    # Each broker registers a level for its release. All releases after 0.6.0 register `LEVEL`.
+    old_brokers = [broker.address for broker in brokers.values() if broker.level < LEVEL]
+    if old_brokers:
         raise OldBrokerError(
-            f"a broker of release 0.6.0 or earlier cannot run beside this release: stop {', '.join(addresses)}"
+            f"a broker of release 0.6.0 or earlier cannot run beside this release: stop {', '.join(old_brokers)}"
         )
 
 

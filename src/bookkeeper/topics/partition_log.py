@@ -8,9 +8,12 @@ A long segment list is loaded only at both ends, so that a takeover does not cos
 for an offset in the omitted middle loads more. While the list only grows, its start is not loaded again.
 
 Offsets that are missing after offloaded records are *lost*. A read passes them, like those that compaction has removed.
+Records are *dropped* if the stream no longer has them at its end, although they were below the high watermark. Their
+offsets are then used again.
 
 A segment's `sequence_id` is the Kafka offset of its first record. The flag `PRODUCER_STATE` in its `status` shows that
-a broker wrote it. A merged segment stands for the original segments from its `number` to its `last_number`.
+a broker wrote it. A merged segment stands for the original segments from its `number` to its `last_number`. The *leader
+epoch* of a segment's records is in the high bits of its ledger id, which grow after a restore of the metadata.
 """
 
 from __future__ import annotations
@@ -190,13 +193,14 @@ class PartitionLog:
 
     @property
     def native_from(self) -> int:
-        """The offset from which a native writer's open segment holds the records, or `MAX_OFFSET` if none is tailed.
+        """The first offset of the newest segment, if that is a native writer's and is being tailed, else `MAX_OFFSET`.
 
-        Such a segment has no Kafka transactions.
+        A native writer has no Kafka transactions, so the records from this offset on need not be searched for any.
         """
         if self._tailing is None or not self.segments:
             return MAX_OFFSET
         newest = self.segments[-1]
+        # During an update, `_tailing` can still name the previous segment.
         return newest.sequence_id if newest.ledger_id == self._tailing.ledger_id else MAX_OFFSET
 
     async def load_stream(self) -> Stream:
@@ -224,22 +228,31 @@ class PartitionLog:
                     await self._apply_watched(watched)
 
     async def _apply_watched(self, watched: Sequence[SegmentMetadata]) -> None:
-        """Apply a list from the watch, which may be older than one that `refresh` has read in the meantime."""
+        """Update the log after the watch has delivered a segment list, without going back to an older list.
+
+        That could happen if `refresh` has read a list since the watch's previous one. The two lists then decide:
+
+        - The watch's list continues the other: it is applied.
+        - They are the same: `refresh` has applied it already.
+        - Otherwise either may be the newer one, so the store is asked.
+        """
         self._list_version += 1
         refreshed = self._refreshed
         if refreshed is None or only_appended(refreshed, watched):
-            await self._update(watched)  # no `refresh` has run, or the watch's list continues its result
+            await self._update(watched)
         elif not watched:
-            await self._update()  # ask the store: a failed `refresh` also leaves an empty list, so a match is no proof
+            await self._update()  # an empty list must not count as the same, because a failed `refresh` leaves one too
         elif not is_same_list(watched, refreshed):
-            await self._update()  # either list may be the newer one, so ask the store
+            await self._update()
         self._refreshed = None
 
     async def refresh(self, recovered: Sequence[SegmentMetadata] = ()) -> None:
         """Reload the partition's segment list and offset range, including a non-Kafka writer's open segment.
 
-        - `recovered`: the segments that a writer has found on opening the stream. If they continue the known list,
-          they are used instead of listing the store.
+        A writer that has just opened the stream can pass the segments that it found as `recovered`. If they continue
+        the known list, that saves listing the store. The empty default never counts as continuing it.
+
+        The resulting list is left in `_refreshed`, so that `_apply_watched` does not replace it with an older one.
         """
         async with self._refreshing:
             self._refreshed = ()  # stays empty if the update fails, which makes `_apply_watched` ask the store
@@ -252,7 +265,7 @@ class PartitionLog:
     async def _update(self, given: Sequence[SegmentMetadata] | None = None) -> None:
         """Update the segments and the offset range from the `given` list, or from the store if there is none.
 
-        Sets `lost_records` if the store lacks records below the high watermark. The caller holds `_refreshing`.
+        Sets `lost_records` if records below the high watermark were dropped. The caller holds `_refreshing`.
         """
         stream = await self.load_stream()
         was_loaded = self.loaded
@@ -261,10 +274,11 @@ class PartitionLog:
         old_newest = self.segments[-2:]  # a roll changes two segments
 
         listed = await stream.history.store.listed(NEWEST) if given is None else given
+        # The oldest segments need no reload if the list has only grown. Without a `given` list, reload everything.
         may_reuse_oldest = given is not None and only_appended(self.ledger_segments, listed)
         lists = await self._with_oldest_segments(listed, may_reuse_oldest)
 
-        # Before declaring records lost, rule out that the list is incomplete or out of date.
+        # Before declaring records dropped, rule out that the list is incomplete or out of date.
         omits_middle = has_gap(lists.segments)
         if omits_middle and _lacks_records(lists.segments, self.segments, old_end):
             whole_list = await stream.history.segments()
@@ -298,8 +312,9 @@ class PartitionLog:
         self._set_segments(lists.segments, lists.ledger_segments)
         self._ends = lists.ends
         if self.loaded and self.transactional:
-            # `_set_segments` may have advanced `end` past records of an open transaction. Notify before the next await,
-            # so that no fetch takes those records for stable ones.
+            # `_set_segments` may have advanced `end` past records of an open transaction. `_on_change` makes the
+            # partition track its last stable offset, which hides them from consumers of committed records. So call it
+            # before the next await, during which a fetch could run.
             self._on_change()
         self._watch_truncation()
         await self._tail(_open_native_segment(lists.segments))
@@ -308,13 +323,16 @@ class PartitionLog:
     async def _with_oldest_segments(self, listed: Sequence[SegmentMetadata], may_reuse_oldest: bool) -> _Lists:
         """Complete a listing, which has only the newest segments of a long stream, with the oldest ones.
 
-        Those decide the log's start. They are loaded from the store, unless `may_reuse_oldest` is set and the cached
-        `_ends` is recent enough. `with_offsets` drops the segments whose first offset is unknown.
+        The oldest decide the log's start. They are loaded from the store, unless `may_reuse_oldest` is set and the
+        cached `_ends` is recent enough.
+
+        The result has the completed list without the segments whose first offset is unknown (`with_offsets`), the
+        unchanged listing, and the list to cache for the next update.
         """
         cached_ends = self._ends
         self._ends = ()  # if this update fails, the next one must not reuse a list that may be out of date
         if may_reuse_oldest:
-            joined = _continued(cached_ends, listed)
+            joined = _continued(cached_ends, listed)  # empty if the cache is empty or too old
             if joined:
                 # The cache stays as it was loaded, because `_continued` judges its age by the segments started since.
                 return _Lists(with_offsets(joined), listed, ends=cached_ends)
@@ -324,12 +342,12 @@ class PartitionLog:
     async def _catch_up_with_epoch(self, segments: Sequence[SegmentMetadata]) -> None:
         """Reload the broker's leader epoch if a new segment was written in a later one.
 
-        Otherwise `epoch_of` would cap the epoch of that segment's records at the broker's outdated one.
+        Records are never served with a later epoch than the broker's own. So without the reload, that segment's records
+        would get an outdated one.
         """
         newest_is_unchanged = self.loaded and segments[-1:] == self.segments[-1:]
         if newest_is_unchanged:
             return
-        # A segment's epoch is in the high bits of its ledger id, which grow after a restore of the metadata.
         has_later_epoch = any(epoch_of(segment.ledger_id) > self._epoch.value for segment in segments[-2:])
         if has_later_epoch:
             await self._epoch.synchronise()
@@ -367,7 +385,7 @@ class PartitionLog:
         first offset is used until `correct_start` succeeds, so that the other segments stay readable.
         """
         retained = (each for each in segments if each.truncation is not Truncation.TRUNCATED)
-        first = next(retained, None)
+        first = next(retained, None)  # None if there are no records left; the log then starts at its end
         if first is not None and first == self._first:
             return
         try:
@@ -395,9 +413,10 @@ class PartitionLog:
                 self._start_is_exact = True
 
     def is_as_written(self, offset: int) -> bool:
-        """Return whether a cached copy of the records from a retained offset on may be served.
+        """Return whether all records from an offset on are certain to be still in the log, as they were written.
 
-        That is so unless compaction, or a truncation whose extent is not known yet, may have removed some of them.
+        Only then may a fetch be served from the broker's cache of written batches. Compaction may have removed some, or
+        a truncation whose extent is not known yet. The offset must not be below `start`.
         """
         if offset < self._compacted_end:
             return False
@@ -412,10 +431,11 @@ class PartitionLog:
         """
         if self._closed or self._watching_truncation is not None:
             return
-        is_offloaded = self.stream.offloads.was_listed
-        if not is_offloaded:
+        has_offloaded_files = self.stream.offloads.was_listed  # as of the last listing of the stream's offloaded files
+        if not has_offloaded_files:
             return
         self._watching_truncation = TaskScope(self._context.runtime, f"truncation of {self.name}")
+        # `_repeat` restarts the watch after an error, with a pause of at least a second.
         watching = self._repeat(f"watching {self.name}", self._refresh_on_truncation, 1.0)
         self._watching_truncation.spawn(watching, name="watch")
 
@@ -464,7 +484,9 @@ class PartitionLog:
                 async for entry in entries:
                     if entry.entry_id == ledger.last_add_confirmed:  # only the newest entry decides the end
                         self._advance_to_entry(segment, entry)
-        await asyncio.Event().wait()  # the ledger is closed; `refresh` ends this task when the segment is completed
+        # The ledger is closed. Do not return, or `_repeat` would start again. `_tail` cancels this task once the
+        # segment list shows the segment as completed.
+        await asyncio.Event().wait()
 
     def _advance_to_entry(self, segment: SegmentMetadata, entry: LedgerEntry) -> None:
         self.advance(_offset_after(segment, entry), DLSN(segment.number, entry.entry_id, 0))
@@ -498,7 +520,8 @@ class PartitionLog:
         newest = self.ledger_segments[-1]
         if newest.number <= open_segment.number:
             return False
-        # Its `sequence_id` is no real offset, but `_reaches` counts from the same number.
+        # `_reaches` computes a segment's end as its `sequence_id` plus its number of records. So this tests for at
+        # least one record, although the `sequence_id` of that segment is no real offset yet.
         after_first_record = newest.sequence_id + 1
         return await self._reaches(newest, after_first_record)
 
@@ -552,8 +575,8 @@ class PartitionLog:
 
         It also brings `keyed` up to date, which the caller needs in order to decode the segment's records.
         """
-        # Load `keyed` before choosing a segment, because an open one may be completed during the await. It must be
-        # loaded again for each new segment, and one may start during the await too, hence the loop.
+        # `keyed` must be loaded again for each new segment, and another may start during that load, hence the loop.
+        # The segment is chosen only afterwards, so that its metadata does not go out of date during these awaits.
         while self.segments and self.segments[-1].ledger_id != self._keyed_read_at:
             await self._load_codec(self.segments)
         await self._load_omitted(offset)
@@ -562,11 +585,11 @@ class PartitionLog:
             return None
         if segment.completed and offset < end_offset(segment):
             return segment
-        # An open segment has no stored end. It is known to reach the high watermark, and so the offset, only if it has
-        # the newest record, which is at `last_entry`.
+        # An open segment has no stored end. But if it has the log's newest record (`last_entry`), it holds every offset
+        # from its start to the high watermark.
         if not segment.completed and segment.number == self.last_entry.segment:
             return segment
-        # `_load_omitted` has found no segment for an offset that is still in a gap. So the offset may be lost.
+        # If the offset is still in a gap after `_load_omitted`, it may be lost. `segment` is the one before the gap.
         is_between_segments = self._index_after_gap(offset) is not None
         if is_between_segments and await self.lost_offsets_at(offset) is not None:
             return segment
@@ -679,9 +702,11 @@ class PartitionLog:
     async def find_latest_time(self, flushed_txid: int) -> tuple[int, int] | None:
         """Return the offset and time of the first record with the highest time, if there is a record.
 
-        Brokers store the highest time so far as a record's txid, so the last txid normally locates that record.
-        `flushed_txid` is the last one of this broker's writer, or 0 without a writer.
+        Brokers store the highest time so far as each record's txid. So the log's last txid is normally the highest
+        time, and a search for it saves a scan. `flushed_txid` is the last txid of this broker's writer, or 0 if there
+        is none.
         """
+        # An open segment's metadata lacks its last txid, so also ask the writer and the segment before.
         last_txid = max([flushed_txid, *(each.last_txid for each in self.segments[-2:])])
         return await find_offset_at_latest_time(self.stream.history, self.segments, last_txid)
 
@@ -703,7 +728,10 @@ class PartitionLog:
         return min(epoch_of(segment.ledger_id), self._epoch.value)
 
     async def producer_state(self, now_ms: int) -> tuple[bytes | None, bool]:
-        """Load the state of the idempotent producers, which brokers store in their segments. All must be completed.
+        """Load the state of the idempotent producers, which brokers store in their segments.
+
+        Call it only while no segment is open. The producers of the batches that are replayed on top of the stored
+        snapshot count as last active at `now_ms`.
 
         Returns `(snapshot, may_be_deleted)`. The snapshot is None if none was found. The flag then says whether one may
         have been deleted with its segment, as opposed to never written.
@@ -817,11 +845,13 @@ def _followed_by(older: list[SegmentMetadata], newest: Sequence[SegmentMetadata]
 
 
 def _continued(earlier: Sequence[SegmentMetadata], newest: Sequence[SegmentMetadata]) -> Sequence[SegmentMetadata]:
-    """Return the completed segments of an earlier list, followed by the later ones of `newest`.
+    """Extend a cached list, `earlier`: return its completed segments, followed by the later ones of `newest`.
 
-    The result is empty if either list is, or if more than one segment has started since the earlier one. The caller
-    then loads both ends from the store. Doing that regularly keeps the joined list short, and reveals any truncation
-    of offloaded segments, which a listing of the newest ones does not show.
+    An empty result tells the caller to load both ends of the list from the store. It is empty if either list is, or if
+    more than one segment has started since `earlier` was loaded.
+
+    So about every second roll causes a load. That keeps the joined list short, and reveals any truncation of offloaded
+    segments, which a listing of the newest ones does not show.
     """
     if not earlier or not newest:
         return []

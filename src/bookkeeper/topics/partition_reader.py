@@ -1,8 +1,11 @@
 """Reads a partition's stored entries by offset, without decoding them (spec broker §3.2).
 
-`read` returns entries of one segment, with all that is needed to decode them. The segment cursor decides where they are
-stored, and which records are visible. The caller converts as many as it wants, and then calls `finish`, so that the
-next read continues at that entry without a search.
+`read` returns entries of one segment, with all that is needed to decode them. The caller converts as many as it wants,
+and then calls `finish`, so that the next read continues at that entry without a search.
+
+A `SegmentCursor` tracks where a segment's records are stored. Its `place` is at first the segment's own ledger. If a
+read there fails, `relocate` moves it to the ledger that compaction or merging has written instead, or to the segment's
+offloaded file (an `ArchivedSegment`). An `ArchiveCursor` is such a file, opened for reading forwards.
 
 A segment's `sequence_id` is the Kafka offset of its first record. A *position* counts a segment's records from 1.
 """
@@ -62,7 +65,7 @@ class SegmentRead:
     skip_to: int | None = None
     """The offset at which the log continues after all these entries, if records are missing there."""
     is_sequential: bool = False
-    """Whether this read continues a recent one."""
+    """Whether this read continues a recent one. A read from an offloaded file always counts as such."""
     source: _LedgerRange | ArchiveCursor | None = None
     """Where the entries came from, for `finish` and `read_ahead`. None if neither a ledger nor a file was read."""
 
@@ -98,11 +101,11 @@ class PartitionReader:
                 return SegmentRead(listed, offset, log.epoch_of(listed), log.keyed, skip_to=lost.stop)
 
         cursor = log.stream.history.cursor(listed)
-        while True:
+        while True:  # try each place to which the records have moved
             try:
                 return await self._read_segment(cursor, offset, max_bytes, stable)
             except BKError as error:
-                has_moved = await cursor.relocate(error)  # to a compacted or merged ledger, or to an offloaded file
+                has_moved = await cursor.relocate(error)
                 if not has_moved:
                     raise
 
@@ -146,8 +149,8 @@ class PartitionReader:
     ) -> tuple[Visibility, int]:
         """Return which records from an offset on are committed, and the offset at which the read must stop.
 
-        Aborted records are stored in a bitmap, with `PAGE_RECORDS` offsets per page. The read stops after that many, so
-        that it loads only a few pages.
+        Aborted records are marked in a bitmap, which is stored in pages of `PAGE_RECORDS` offsets. So that only a few
+        pages are loaded, the read stops after that many offsets, or earlier at the last stable offset, `stable`.
 
         If `stable` is None, the consumer also reads uncommitted records: all are visible, and there is no stop.
         """
@@ -157,9 +160,9 @@ class PartitionReader:
             return ALL_VISIBLE, MAX_OFFSET
         stable_end = min(stable, end_offset(segment)) if segment.completed else stable  # within this segment
         stop = min(stable_end, offset + PAGE_RECORDS)
-        # The last entry starts before `stop`, but may extend beyond it, by less than `PAGE_RECORDS` records.
-        last_entry_end = min(stable_end, stop + PAGE_RECORDS)
-        visibility = await self._log.stream.history.decisions.visibility(segment, offset, last_entry_end)
+        # An entry that starts before `stop` is converted whole. One more page covers its records beyond `stop`.
+        visibility_end = min(stable_end, stop + PAGE_RECORDS)
+        visibility = await self._log.stream.history.decisions.visibility(segment, offset, visibility_end)
         return visibility, stop
 
     async def finish(self, read: SegmentRead, *, used_entries: int, next_offset: int) -> None:
@@ -208,35 +211,37 @@ class PartitionReader:
             read.skip_to = end_offset(segment)
             return
 
-        ledger = await self._readable_range(segment)
-        # `finish` notes where each read ends. If one has ended at this offset, its next entry saves the search.
-        previous_read = self._ahead.find_end(ledger.ledger_id, read.offset)
+        readable = await self._readable_range(segment)
+        # `finish` notes where each read has stopped. If one has stopped at this offset, that saves the search.
+        previous_read = self._ahead.find_end(readable.ledger_id, read.offset)
         if previous_read is None:
-            first = await self._find_entry(cursor, ledger, read.offset)
+            first_entry = await self._find_entry(cursor, readable, read.offset)
         else:
-            first = previous_read.next_entry
+            first_entry = previous_read.next_entry
             read.is_sequential = previous_read.is_recent
 
-        if first < ledger.end:
-            read.entries = await self._ahead.take((ledger.ledger_id, first))  # from `finish` or `read_ahead`
+        if first_entry < readable.end:  # false if compaction has kept no record from this offset on
+            # Prefer the entries that `finish` or `read_ahead` has left in memory.
+            read.entries = await self._ahead.take((readable.ledger_id, first_entry))
             if not read.entries:
-                read.entries = await self._read_entries(ledger, first, max_bytes)
-            read.source = ledger
-        reaches_end = first + len(read.entries) >= ledger.end
-        if is_compacted and reaches_end:
+                read.entries = await self._read_entries(readable, first_entry, max_bytes)
+            read.source = readable
+        no_entries_follow = first_entry + len(read.entries) >= readable.end
+        if is_compacted and no_entries_follow:
             read.skip_to = end_offset(segment)  # compaction has removed the rest
 
     async def _readable_range(self, segment: SegmentMetadata) -> _LedgerRange:
         """Return a segment's ledger, and the end of the entries that may be read from it.
 
-        An open segment is readable up to the high watermark, which can be ahead of its ledger's last add confirmed.
+        A completed segment is readable to the end of its ledger. An open one is readable up to the entry at the high
+        watermark, `log.last_entry`, which can be ahead of the last add confirmed that the ledger's reader knows.
         """
         log = self._log
-        # `log.last_entry` is the entry with the log's newest record. If that is in another segment by now, the writer
-        # has left this one since it was looked up.
+        # If the high watermark is in another segment by now, the writer has left this one since it was looked up.
         has_rolled = not segment.completed and segment.number != log.last_entry.segment
         if has_rolled:
-            segment = replace(segment, completed=True)  # a local copy, so that its end is taken from its ledger below
+            # Treat it as completed. For this changed copy, `open_ledger` also opens a new reader, which knows the end.
+            segment = replace(segment, completed=True)
         if segment.completed:
             end = known_end(await log.open_ledger(segment), segment)
         else:
@@ -274,13 +279,15 @@ class PartitionReader:
     # --- offloaded files ---
 
     async def _archive_cursor(self, cursor: SegmentCursor, offset: int) -> ArchiveCursor | None:
-        """Return a cursor at or shortly before an offset in the segment's offloaded file, or None if the segment is
-        to be read from its ledger."""
+        """Return the segment's offloaded file, open at or shortly before an offset, or None to read the ledger instead.
+
+        The file is used if an earlier read has left it open at this offset, or if `cursor` has relocated to it.
+        """
         segment = cursor.stored
-        kept = self._archives.take(segment.ledger_id, offset)  # left open by a read that ended at this offset
-        if kept is not None:
-            return kept
-        if isinstance(cursor.place, ArchivedSegment):
+        left_open = self._archives.take(segment.ledger_id, offset)
+        if left_open is not None:
+            return left_open
+        if isinstance(cursor.place, ArchivedSegment):  # the ledger has failed, and `place` is now the file
             position = offset - segment.sequence_id + 1
             return ArchiveCursor(await cursor.place.entries_near(position))
         return None
@@ -298,7 +305,7 @@ class PartitionReader:
             if not read.offloaded:
                 await archive.close()
         read.source = archive
-        read.is_sequential = True
+        read.is_sequential = True  # a file is only read forwards
 
 
 def _lacks(segment: SegmentMetadata, offset: int) -> bool:

@@ -132,12 +132,13 @@ class QuotaList(SharedList[Limits]):
         """
 
         async def apply(tx: TreeTransaction) -> None:
-            old = await self.read_in(tx)
-            merged = {**old.value, **changes}
+            stored = await self.read_in(tx)
+            merged = {**stored.value, **changes}
             remaining = {key: float(limit) for key, limit in merged.items() if limit is not None}
-            await self.write_in(tx, old, remaining)
+            await self.write_in(tx, stored, remaining)
 
-        # After a restore, wait until older receipts have been repeated, or they could undo this change.
+        # A restore of the metadata repeats earlier changes from their receipts, which could undo this one. The restore
+        # gate waits until that is over.
         await self._namespace.context.gate.enter()
         await transact(self._tree, apply)
         await self._store_receipt_for(changes)
@@ -145,14 +146,15 @@ class QuotaList(SharedList[Limits]):
     async def _store_receipt_for(self, changes: Changes) -> None:
         """Store a receipt for applied changes: a small ledger from which a restore of older metadata repeats them.
 
-        A restore orders these receipts by the write id of the quotas' record (`stamp`), which grows with each change.
+        The receipt includes the *write id* of the quotas' record in the metadata store. That grows with each change, so
+        a restore orders the receipts by it.
         """
         # Take both that id and the limits from one new read, and only the keys from `changes`. So the id and the limits
         # match even if another client has changed the quotas since.
-        node, stored = await self.load()
-        if node is not None:
+        record, stored = await self.load()
+        if record is not None:  # None if no quota was ever stored, which leaves nothing to repeat
             rows = [(*key, stored.value.get(key)) for key in changes]  # the limit is None for a removed quota
-            receipt = Decision(Action.SETTINGS, quotas=rows, stamp=node.write_id)
+            receipt = Decision(Action.SETTINGS, quotas=rows, stamp=record.write_id)
             await self._namespace.context.decisions.store(receipt)
 
     def _parse(self, data: bytes) -> Limits:

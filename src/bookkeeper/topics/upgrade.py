@@ -19,14 +19,17 @@ from .topic_list import TopicList
 
 
 def lists_of(namespace: Streams) -> list[SharedList[Any]]:
-    """Return the lists of a namespace that the upgrade splits into parts, in the order of their conversion."""
+    """Return the lists that an earlier release may have stored in one record, which the upgrade splits into parts.
+
+    The quotas are not among them, because they have always been stored in parts.
+    """
     return [
         TopicList(namespace),
         AclList(namespace),
         Credentials(namespace),
         Growths(namespace),
-        LargeTable(namespace, FACTORS),
-        LargeTable(namespace, NODE_IDS),
+        LargeTable(namespace, FACTORS),  # the topics' replication factors
+        LargeTable(namespace, NODE_IDS),  # the brokers' node ids
     ]
 
 

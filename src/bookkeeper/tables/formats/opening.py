@@ -1,4 +1,7 @@
-"""Opens a table in the format that the job's plan names, and refuses a folder that holds the other format."""
+"""Opens a table in the format that the job's plan names, and refuses a folder that holds the other format.
+
+A `Binding` is what the running job remembers of a table across errors. It has an `identity` once the table was loaded.
+"""
 
 from __future__ import annotations
 
@@ -18,14 +21,17 @@ _ICEBERG_HINT = f"{METADATA}/version-hint.text"
 
 
 def open_format(plan: TablePlan, table: str, binding: Binding) -> TableFormat:
-    """Open a table for writing. Raises `OptionError` if its folder already holds a table of the other format."""
+    """Open a table for writing. Raises `OptionError` if its folder already holds a table of the other format.
+
+    The check keeps the job from creating a second table there. So it is skipped once the job has loaded its own.
+    """
     opened = open_unchecked(plan, table, binding)
     is_plain_folder = plan.catalog is None  # with a catalog, `table` is a name and not a folder
-    is_first_use = binding.identity is None  # this run has not yet loaded or created the table
+    is_first_use = binding.identity is None
     if not (is_plain_folder and is_first_use):
         return opened
 
-    # A Delta table's `storage` is its folder from the start. An Iceberg table's is a placeholder until it is loaded.
+    # Reuse the table's own access to its folder if it has one. An Iceberg table gets that only when it is loaded.
     folder = opened.storage if plan.format == "delta" else Storage(table)
     try:
         if _has_other_format(folder, plan.format):
@@ -37,7 +43,7 @@ def open_format(plan: TablePlan, table: str, binding: Binding) -> TableFormat:
 
 
 def open_unchecked(plan: TablePlan, table: str, binding: Binding) -> TableFormat:
-    """Open a table without checking its folder. Each format's library is imported only if it is used."""
+    """Like `open_format`, but do not look for a table of the other format. Imports only the library that it needs."""
     if plan.format == "delta":
         from .delta.table import DeltaFormat
 
