@@ -1,7 +1,7 @@
 """Repeats the changes of client quotas from their receipts. The newest receipt that names a quota decides it.
 
 A *receipt* is a small ledger that describes one change of the metadata, and a `Label` is its content. The `Baseline`
-summarises the restored backup.
+summarises the restored backup. A *write id* is the number of the metadata store's transaction that last wrote a record.
 """
 
 from __future__ import annotations
@@ -39,7 +39,9 @@ async def restore_quotas(
 def _changes_since_backup(labels: Sequence[Label], baseline: Baseline, path: str) -> dict[QuotaKey, float | None]:
     """Return the latest limit of each quota that was changed after the backup, or None for a deleted one.
 
-    `path` is that of the record that stores the quotas. A label's `decision` is the change that its receipt describes.
+    `path` is that of the one record that stores all quotas. A label's `decision` is the change that its receipt
+    describes. The decision's `stamp` is that record's write id after the change, which `baseline` compares with the
+    write id in the backup.
     """
     receipts = [(label.ledger_id, label.decision) for label in labels if label.decision and label.decision.quotas]
     receipts.sort(key=_order_of_change)
@@ -55,9 +57,8 @@ def _changes_since_backup(labels: Sequence[Label], baseline: Baseline, path: str
 def _order_of_change(receipt: tuple[int, Decision]) -> tuple[int, int]:
     """Return the key that sorts receipts oldest first.
 
-    A decision's `stamp` is a write id of the record that stores the quotas, and so rises with each change. Write ids
-    start again after a restore. But each restore also begins a higher block of ledger ids, so the block of the
-    receipt's ledger is compared first.
+    The write id in `stamp` rises with each change, but starts again after a restore. Each restore also makes ledger
+    ids jump to a higher range, whose number `block_of` returns. So the range of the receipt's ledger is compared first.
     """
     ledger_id, decision = receipt
     return block_of(ledger_id), decision.stamp

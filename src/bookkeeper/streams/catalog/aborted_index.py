@@ -98,14 +98,14 @@ class StoredAbortedIndex:
     async def _update(self, path: str, change: Callable[[Node | None], bytes]) -> None:
         """Replace a record's data with the result of `change`, which gets the record, or None if it is missing.
 
-        A late write must not reach the index of a later stream with the same name. So each write requires this stream's
-        truncation mark to exist, and raises `StreamNotFoundError` otherwise.
+        Raises `StreamNotFoundError` instead of writing if the stream is gone. A new stream of the same name has the
+        same paths in its index, and must not get this one's data. The truncation mark tells the two apart, because its
+        path has the stream's incarnation, and it is deleted with the stream.
         """
 
         async def update(tx: TreeTransaction) -> None:
             if self._mark_path is not None:
-                # An earlier write has found the mark, so one request can read all that the commit needs. That includes
-                # the head, as the parent of a new page.
+                # Only saves round trips. The commit also needs the head, to know whether a page's parent exists.
                 await tx.prefetch([path, self._paths.aborted, self._mark_path])
             node = await tx.get(path)
             data = change(node)
@@ -113,7 +113,7 @@ class StoredAbortedIndex:
             if is_unchanged:
                 return
             mark_path = await self._find_mark()
-            await require_incarnation(tx, self._paths, mark_path)
+            await require_incarnation(tx, self._paths, mark_path)  # the commit succeeds only while the mark exists
             tx.put(path, data)
 
         await transact(self._tree, update)

@@ -78,13 +78,17 @@ async def list_tracking_records(tree: RecordTree, paths: LogPaths) -> list[Track
 
 
 async def _tracked_ledgers(tree: RecordTree, record: TrackingRecord) -> dict[int, LedgerCheck]:
-    """Return the ids of a record's ledgers, each with the check that tells it from a later ledger with that id."""
-    if record.kind != REPLACED:  # the record's name has its only ledger, which compaction created with a creator's id
-        return {record.ledger_id: is_marked}
+    """Return the ids of a record's ledgers, each with a check that its metadata must pass before it is deleted.
+
+    The check protects an application's ledger that has since taken the id.
+    """
+    if record.kind != REPLACED:  # a draft or an unused draft, whose one ledger is in the record's name
+        return {record.ledger_id: is_marked}  # accepts a ledger with a creator's id, which every draft has
     node = await tree.get(record.path)
     if node is None:  # another client has deleted the ledgers and the record
         return {}
     segments = [decode_segment(line) for line in node.data.splitlines()]
+    # `stores` returns a check that accepts the segment's own ledger. A segment that compaction has emptied has none.
     return {segment.stored_ledger_id: stores(segment) for segment in segments if segment.stored_ledger_id is not None}
 
 
@@ -100,13 +104,17 @@ async def unreferenced(tree: RecordTree, paths: LogPaths) -> set[int]:
 
 
 async def fits_a_rename(tree: RecordTree, paths: LogPaths) -> bool:
-    """Return whether the last transaction of a rename can move all of a stream's tracking records."""
+    """Return whether a stream has few enough tracking records to be renamed.
+
+    A rename can move the segments in steps, but moves all other records in one transaction. The tracking records may
+    fill half of that. The operations below are never committed, and serve only to estimate its size.
+    """
     record_paths = [record.path for record in await list_tracking_records(tree, paths)]
     nodes = await tree.get_many(record_paths)
     creations = [Create(path, node.data) for path, node in zip(record_paths, nodes, strict=True) if node is not None]
-    moves = creations + creations  # a move is a creation and a deletion, which is estimated as a second creation
-    room_for_other_records = moves  # the transaction also moves the rest of the stream, so reserve as much again
-    return tree.limits.fits(moves + room_for_other_records)
+    moves = creations + creations  # a move also deletes the old record, which counts here as a second creation
+    other_half = moves  # stands for the stream's other records
+    return tree.limits.fits(moves + other_half)
 
 
 class CompactionLedgers:
@@ -125,12 +133,13 @@ class CompactionLedgers:
     # --- the changes of a compaction ---
 
     async def allow_compaction(self, tx: TreeTransaction) -> None:
-        """Prepare a transaction of a compaction. Raises `Overtaken` if a client is deleting the stream.
+        """Let a compaction's transaction commit only while no client is deleting the stream. Raises `Overtaken`.
 
         The stream's first compaction creates the directory `compaction` here. It then stays, and tells other clients
         that the stream may have compacted segments (`SegmentStore.was_compacted`).
         """
-        # A deletion begins by writing this record (`stop_compactions`). So one that begins later fails the commit.
+        # A deleting client first stores the path of its lock member in this record (`stop_compactions`). If it does so
+        # after this read, the commit fails, because a commit checks each record that was read with `tx.get`.
         directory = await tx.get(self._paths.compaction)
         if directory is None:
             tx.make(self._paths.compaction)
@@ -168,7 +177,11 @@ class CompactionLedgers:
             raise Overtaken(f"its new ledger {ledger_id} was discarded as abandoned")
 
     def add_replaced(self, tx: TreeTransaction, segments: Sequence[SegmentMetadata], now_ms: int, grace: float) -> None:
-        """Schedule the old ledgers of these segments for deletion after `grace` seconds."""
+        """Schedule the ledgers of rewritten segments for deletion after `grace` seconds.
+
+        `segments` is their metadata from before the rewrite. One record lists them all, and the first one's ledger id
+        makes its name unique.
+        """
         grace_ms = math.ceil(grace * 1000)
         name = f"{REPLACED}_{now_ms}_{grace_ms}_{segments[0].stored_ledger_id}"
         lines = [encode_segment(_without_member_table(segment)) for segment in segments]
@@ -221,8 +234,9 @@ class CompactionLedgers:
     async def delete(self, record: TrackingRecord, segments: Sequence[SegmentMetadata] = ()) -> None:
         """Delete the ledgers that a record tracks, and then the record.
 
-        `segments` are the stream's current segments, whose ledgers are kept. A segment can use a replaced ledger again,
-        because Java's truncation can write outdated segment metadata back. Omit them when the whole stream is deleted.
+        `segments` are the stream's current segments. Omit them when the whole stream is deleted. A ledger that one of
+        them uses is kept, whatever the record says. That can happen if a Java client reads a segment's metadata
+        before compaction replaces it, and then writes it back in order to truncate the segment.
         """
         used_ids = {segment.stored_ledger_id for segment in segments}
         is_uncommitted_draft = record.kind == DRAFT and record.ledger_id not in used_ids
@@ -230,16 +244,17 @@ class CompactionLedgers:
             # A running compaction could still commit the draft. `discard` rules that out before it deletes the ledger.
             await self.discard(record.ledger_id)
         else:
-            # No compaction can commit these ledgers any more, so only those that a segment uses must stay.
+            # Replaced ledgers, an unused draft, or a draft that a segment uses already. No commit can race with this.
             await self._delete_ledgers_and_record(record, kept_ids=used_ids)
 
     async def _delete_ledgers_and_record(self, record: TrackingRecord, kept_ids: Container[int | None]) -> None:
         """Delete a record's ledgers apart from `kept_ids`, and then the record."""
         tracked = await _tracked_ledgers(self._tree, record)
-        for ledger_id, check in tracked.items():
+        for ledger_id, is_tracked_ledger in tracked.items():
             if ledger_id in kept_ids:
                 continue
-            is_gone = await self._ledgers.delete(ledger_id, check)  # False if another ledger has taken the id
+            # If another ledger has taken the id, its metadata fails the check. It then stays, and the result is False.
+            is_gone = await self._ledgers.delete(ledger_id, is_tracked_ledger)
             if is_gone:
                 self.deleted.append(ledger_id)
         await delete_if_present(self._tree, record.path)
@@ -249,7 +264,9 @@ class CompactionLedgers:
     async def stop_compactions(self, lock_member: str) -> None:
         """Make the stream's running compactions fail, and refuse new ones while the caller holds the write lock.
 
-        `lock_member` is the path of the caller's ephemeral record in that lock. `allow_compaction` looks for it.
+        `lock_member` is the path of the caller's ephemeral record in that lock. This stores it in the directory
+        `compaction`, which a compaction reads in `allow_compaction`. A transaction that has read the old data then
+        fails its commit, and a later one raises `Overtaken` as long as the ephemeral record exists.
         """
 
         async def store(tx: TreeTransaction) -> None:
@@ -279,11 +296,12 @@ class CompactionLedgers:
 async def _is_deleter_active(tx: TreeTransaction, lock_member: str) -> bool:
     """Return whether the client that has called `stop_compactions` still holds the stream's write lock.
 
-    `lock_member` is the path that it has stored, or is empty if no client has. A failed deletion leaves it behind.
+    `lock_member` is the data of the directory `compaction`: the path of that client's ephemeral record in the lock, or
+    empty if there was no such call. The path stays after a failed deletion, but the ephemeral record does not.
     """
     if not lock_member:
         return False
-    # `peek` adds no check to the commit. None is needed, because another deletion would first store its own path.
+    # Unlike `get`, `peek` adds no check to the commit. A new deletion changes the directory, which the caller checks.
     return await tx.peek(lock_member) is not None
 
 

@@ -14,6 +14,10 @@ truncations and changes of settings that are in flight fail.
 
 `LockedDeletion` deletes any stream under its write lock, and repeats the steps for the oldest segments of a long one.
 An *idle* stream needs no lock: it is short, nobody uses it, and step 1 has nothing to do. One transaction deletes many.
+
+The transactions are optimistic. If a record that was read with `tx.get` changes, the commit fails and `transact` runs
+the function again. `tx.peek` and `tx.children` read without that check. `tx.prefetch(records, directories)` only loads
+records and listings in bulk, so that those three calls need no request.
 """
 
 from __future__ import annotations
@@ -84,9 +88,12 @@ class StreamContents:
 
 
 def oldest_first(segment_names: Sequence[str]) -> list[str]:
-    """Order a listing of segment records by age. It is sorted by name, so only those in progress must move to the end.
+    """Order the names of segment records by age.
 
-    Removing them in this order keeps a reader from taking a partly removed stream for one that ends earlier.
+    The store lists them alphabetically: first `inprogress_<number>`, the newest, and then `logrecs_<number>`, the
+    completed ones from the oldest on. So a stable sort only has to move the former to the end.
+
+    Removing segments in this order keeps a reader from taking a partly removed stream for one that ends earlier.
     """
     return sorted(segment_names, key=lambda name: name.startswith(INPROGRESS))
 
@@ -118,7 +125,10 @@ def _incarnation(paths: LogPaths, records: Mapping[str, Node]) -> int:
 
 
 async def _read_segments(tx: TreeTransaction, paths: LogPaths, names: Sequence[str]) -> list[SegmentMetadata]:
-    """Return the segments in these records. The commit fails if one of the records changes."""
+    """Return the segments in the named segment records, each of which holds one segment or a page of many.
+
+    The commit fails if one of the records changes. If one is gone already, `Conflict` restarts the transaction.
+    """
     await tx.prefetch(paths.segment(name) for name in names)
     segments = []
     for name in names:
@@ -171,8 +181,11 @@ async def _read_ledger(ledgers: StreamLedgers, ledger_id: int, segment: SegmentM
 
     `segment` is the segment that it stores, or None for the ledger that was allocated for the next segment.
     Return None if there is nothing to delete: the ledger is gone, or its metadata shows that it has another use.
+
+    The result has the metadata's version and the creator's id. Step 3 deletes the ledger only if one of them still
+    matches, and so spares a later ledger with the same ledger id.
     """
-    own_creator_id = ledgers.mark.encode()  # `mark` and `MARK` mean the creator's id, not the truncation mark
+    own_creator_id = ledgers.mark.encode()  # this client's random id; a ledger's metadata has one under the key `MARK`
     try:
         found = await ledgers.versioned_metadata(ledger_id)
     except NoSuchLedgerOnMetadataError:
@@ -187,7 +200,7 @@ async def _read_ledger(ledgers: StreamLedgers, ledger_id: int, segment: SegmentM
     creator_id = metadata.custom_metadata.get(MARK, own_creator_id)  # `_prepare` stores ours if there is none
     return _Ledger(
         ReleasedLedger(ledger_id, creator_id, found.version),
-        needs_fencing=segment is not None and not metadata.closed,
+        needs_fencing=segment is not None and not metadata.closed,  # only a segment's ledger takes user records
         needs_creator_id=MARK not in metadata.custom_metadata,
     )
 
@@ -204,7 +217,8 @@ async def _delete_records(tx: TreeTransaction, stream: StreamContents, ledgers: 
     """Delete all records of a stream, and release its ledgers: list them for deletion after the commit."""
     await _delete_subtree(tx, stream)
     await _delete_external_records(tx, stream)
-    await retire_name(tx, stream.paths)  # so that a later stream of this name rejects this one's positions
+    # Note that the name was used. A later stream of this name then tags its positions, and so can reject this one's.
+    await retire_name(tx, stream.paths)
     for ledger in ledgers:
         release(tx, stream.paths.namespace, ledger)
 
@@ -224,8 +238,9 @@ async def _delete_subtree(tx: TreeTransaction, stream: StreamContents) -> None:
 async def _delete_external_records(tx: TreeTransaction, stream: StreamContents) -> None:
     """Delete the records outside a stream's root: its settings, truncation mark and index of offloaded segments.
 
-    The index was deleted or found missing earlier. If it exists, an offload job has just created it, and its children
-    would fail the commit. So it is left for maintenance to sweep (`stale_records`).
+    The index is normally gone: an idle stream has none, and the caller of a `LockedDeletion` deletes it first. If an
+    offload job has just created it again, it is left for maintenance to sweep (`stale_records`), because the store
+    refuses to delete a record that has children.
     """
     for path, directory in stream.paths.external_records(stream.incarnation).items():
         exists = await tx.get(path) is not None
@@ -266,7 +281,8 @@ class LockedDeletion:
     async def run(self) -> None:
         """Delete the stream and its ledgers. Raises `StreamNotFoundError`, and the errors of `check_sole_user`.
 
-        Each round is one transaction that deletes up to `step_size` segments, followed by the work on their ledgers.
+        Each round tries to delete up to `step_size` segments in one transaction. It then deletes their ledgers, or, if
+        the transaction has found ledgers that are not prepared, prepares those for the next round.
         """
         step_size = MAX_SEGMENTS
         is_done = False
@@ -283,11 +299,11 @@ class LockedDeletion:
         await drop_name(self._tree, self._paths)  # deletes the directories above the root, if they are now empty
 
     async def _follow_up(self, step: _Step) -> None:
-        """Do the work on ledgers that a transaction has left. A step has at most one of the two kinds."""
-        # Ledgers that kept the step from deleting anything. The next round repeats it.
+        """Prepare or delete the ledgers that a transaction has returned. At most one of its two lists has any."""
+        # The transaction has changed nothing because of these ledgers. Once they are prepared, the next one can.
         await gather_bounded(self._prepare, step.unprepared, AT_ONCE)
 
-        # Ledgers whose segments the step has deleted, and then the records that track them.
+        # The transaction has deleted these ledgers' segments. Delete the ledgers, and then the records that track them.
         tracking_paths = await delete_released(self._ledgers, self._paths.namespace, step.released)
         await delete_paths(self._tree, tracking_paths)
 
@@ -306,8 +322,9 @@ class LockedDeletion:
         """
         records = await self._read_records(tx)
         incarnation = _incarnation(self._paths, records)
-        # Whoever replaces a segment's ledger also writes the truncation mark. Reading the mark makes this commit fail
-        # then, so that it cannot release the old ledger and leak the new one.
+        # Compaction takes no lock, and may give a segment a new ledger meanwhile. This transaction would then release
+        # the old ledger and leak the new one. But compaction also writes the truncation mark when it commits, so
+        # reading the mark here makes this commit fail.
         await tx.get(self._paths.truncation(incarnation))
         segment_names = oldest_first(await tx.children(self._paths.segments))
         if count_segments(segment_names) > step_size:
@@ -406,8 +423,9 @@ async def find_idle(
 ) -> FoundStreams[T]:
     """Sort streams into idle ones and those that only a `LockedDeletion` can delete.
 
-    `confirm` lets the caller check that it still wants to delete them. It runs after the transaction has read their
-    incarnations, so whatever it finds applies to these streams, and not to later ones of the same names.
+    `confirm` reads what the caller needs in order to decide that it still wants to delete them, such as the list of
+    topics. Its result is only passed back. It runs after the transaction has read the streams' incarnations. So the
+    result is never older than the streams, and a commit cannot delete a later stream that takes one of their names.
     """
     existing = await _prefetch_records(tx, streams)
     candidates = []
@@ -441,7 +459,10 @@ async def _read_ledgers_of_each(
 
 
 async def _prefetch_records(tx: TreeTransaction, streams: Sequence[LogPaths]) -> list[LogPaths]:
-    """Read in two round trips what deleting these streams usually needs, and return the streams that exist."""
+    """Load what deleting these streams usually reads, and return the streams that exist.
+
+    That takes two round trips, because the first reveals the incarnations and children that the second asks for.
+    """
     records = []
     directories = []
     for paths in streams:
@@ -465,7 +486,8 @@ def _fixed_paths(paths: LogPaths) -> list[str]:
     """Return the records that deleting a stream reads, as far as their paths follow from the stream's name alone."""
     records = [paths.top, paths.root]  # the record of the stream's name, and the root below it
     records += [paths.retired, paths.retired_names]  # for `retire_name`
-    # The parents of the deletion's receipt, of the released ledgers' records, and of the stream's external records.
+    # A commit must know whether the ancestors of its records exist: here those of released ledgers' records, which are
+    # stored among the receipts, and those of the stream's external records.
     records += [layout.RECEIPTS.below(paths.namespace), released_directory(paths.namespace)]
     records += [directory.below(paths.namespace) for directory in layout.PER_STREAM_DIRECTORIES]
     records += [directory.below(paths.root) for directory in layout.STREAM_DIRECTORIES]  # the root's children
@@ -516,10 +538,12 @@ async def _may_be_idle(tx: TreeTransaction, paths: LogPaths) -> bool:
 
 
 async def _external_records_need_lock(tx: TreeTransaction, paths: LogPaths, incarnation: int) -> bool:
-    """Return whether a stream lacks its truncation mark, or has an index of offloaded files."""
-    # Without a lock, only the deletion of the mark keeps the commit from hitting a later stream of this name.
+    """Return whether a stream's external records rule out deleting it without its lock."""
+    # The mark's path has the incarnation, so a commit that deletes the mark fails if a new stream has taken the name.
+    # If there is no mark, only holding the lock ensures that.
     lacks_truncation_mark = await tx.peek(paths.truncation(incarnation)) is None
-    has_offload_index = await tx.peek(paths.offload(incarnation)) is not None  # it must be deleted before the stream
+    # Offloaded files and their index are dealt with before the stream's records are deleted, and only under the lock.
+    has_offload_index = await tx.peek(paths.offload(incarnation)) is not None
     return lacks_truncation_mark or has_offload_index
 
 
@@ -539,7 +563,10 @@ async def delete_idle(tx: TreeTransaction, stream: IdleStream) -> None:
 
 
 async def _delete_name_record(tx: TreeTransaction, name_path: str) -> None:
-    """Delete the record `<namespace>/<stream name>`, if it exists only as the parent of the root that `tx` deletes."""
+    """Delete the record `<namespace>/<stream name>`, if it exists only as the parent of the root that `tx` deletes.
+
+    For the stream `orders`, that root is `orders/<default>`. Any other child is a nested name, such as `orders/eu`.
+    """
     name_record = await tx.peek(name_path)
     is_plain_directory = name_record is not None and not name_record.data  # a nested namespace has data
     children = await tx.children(name_path)  # as before this transaction, so still with the root

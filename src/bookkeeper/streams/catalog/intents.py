@@ -138,17 +138,18 @@ class RecordedLedgers:
     async def unlink(self, ledger_id: int) -> list[Operation]:
         """Return the operations that restore a ledger's intent, for the transaction that removes its empty segment.
 
-        There are none if the ledger is gone, has an intent, or lacks a creator's id, as Java's ledgers do.
+        This is the inverse of `link`. The caller deletes the ledger next, and the intent lets maintenance do so after a
+        crash. The list is empty if an intent is needless or useless.
         """
         try:
             metadata = await self._ledgers.metadata(ledger_id)
-        except NoSuchLedgerOnMetadataError:
+        except NoSuchLedgerOnMetadataError:  # nothing is left to leak
             return []
         creator_id = metadata.custom_metadata.get(MARK)
-        if creator_id is None:  # maintenance could not tell the ledger from a later one with its id
+        if creator_id is None:  # as in Java's ledgers; maintenance could not tell it from a later one with its id
             return []
         has_intent = await self._tree.get(self._path(ledger_id), fresh=True) is not None
-        if has_intent:
+        if has_intent:  # creating it again would fail the caller's transaction
             return []
         await create_if_missing(self._tree, self._directory)  # the operation below fails without its parent
         return [Create(self._path(ledger_id), self._encode_intent(creator_id.decode(errors="replace")))]
@@ -168,7 +169,11 @@ class StoredIntent:
 
 
 async def read_intents(tree: RecordTree, namespace: str) -> list[StoredIntent] | None:
-    """Read a namespace's intents, sorted by ledger id, and skip malformed ones. Return None if it never had any."""
+    """Read a namespace's intents, sorted by ledger id, and skip malformed ones.
+
+    Return None, not an empty list, if the directory of intents is missing. Maintenance then publishes no counts of
+    orphans for the namespace.
+    """
     directory = layout.INTENTS.below(namespace)
     listing = await tree.children(directory, fresh=True)
     if listing is None:

@@ -46,7 +46,8 @@ async def resolve(tree: RecordTree, path: str) -> Bound:
     """Return the cluster address stored for a namespace or its nearest ancestor. Raises `NamespaceNotBoundError`."""
     candidate = path
     while candidate != "/":
-        is_first_read = candidate == path  # a fresh read brings the connection up to date for the later ones
+        # Only a `fresh` read is certain to be current. One is enough, because later reads never see an older state.
+        is_first_read = candidate == path
         node = await tree.get(candidate, fresh=is_first_read)
         if node is not None and node.data:
             return Bound(candidate, node.data)
@@ -65,11 +66,13 @@ async def unbind(tree: RecordTree, path: str, *, force: bool = False) -> None:
     async def remove_binding(tx: TreeTransaction) -> None:
         if await tx.get(path) is None:
             raise NamespaceNotBoundError(f"there is no namespace at {path}")
+        # Reserved names, such as `.config`, are the namespace's own records.
         streams = [name for name in await tx.children(path) if not is_reserved(name)]
         if streams and not force:
             raise NamespaceNotEmptyError(f"namespace {path} has streams, such as {streams[0]}: delete them first")
         tx.put(path, b"")
-        # The cluster's instance id stays while there are streams, so that they are never opened with another cluster.
+        # `CLUSTER` has the instance id of the bound cluster. Deleting it lets the namespace be used with another one,
+        # which must not happen while streams still refer to this cluster's ledgers.
         if not streams:
             tx.delete(layout.CLUSTER.below(path))
 

@@ -5,9 +5,9 @@
          "sequence_id": 0, "sums": "<checksums of the rows>", "uri": "s3://archive/clicks/000000000000000001-7.parquet",
          "v": 1}
 
-Each segment has one index record, written after its file was verified, and replaced only by a repair. The record
-outlives the segment, so it holds all that a reader needs. A recreated stream has another incarnation, and so an empty
-index. `retention.offloaded` reads the index.
+A segment's file is also called its *copy*. It has one index record, written after the file was verified, and replaced
+only by a repair. The record outlives the segment, so it holds all that a reader needs. A recreated stream has another
+incarnation, and so an empty index. `retention.offloaded` reads the index.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ async def create_index(tree: RecordTree, paths: LogPaths, incarnation: int) -> N
 
 
 async def add_copy(tree: RecordTree, paths: LogPaths, incarnation: int, copy: Offloaded) -> None:
-    """Record the file that an offload job has written for a segment. Idempotent.
+    """Add `copy`, the file that an offload job has written for a segment, to the stream's index. Idempotent.
 
     `incarnation` is the stream's from when the job began. Raises `SegmentTruncatedError` if the segment was truncated
     since. Raises `StreamConflictError` if the stream was recreated, or the segment has another file.
@@ -72,7 +72,7 @@ async def add_copy(tree: RecordTree, paths: LogPaths, incarnation: int, copy: Of
     path = copy_path(paths, incarnation, copy.segment.number)
 
     async def add(tx: TreeTransaction) -> None:
-        mark = await load_mark(tree, paths)
+        mark = await load_mark(tree, paths)  # the truncation mark: records before `mark.before` are truncated
         is_same_stream = mark.path == paths.truncation(incarnation)  # a mark's path has its stream's incarnation
         if not is_same_stream:
             raise StreamConflictError(f"stream {paths.name} was deleted and recreated during the offload")
@@ -81,9 +81,9 @@ async def add_copy(tree: RecordTree, paths: LogPaths, incarnation: int, copy: Of
         is_segment_truncated = copy.segment.number < mark.before.segment
         if is_segment_truncated:
             raise SegmentTruncatedError(f"stream {paths.name} was truncated during the offload; run it again")
-        # Once a stream has copies, retention must not truncate a later segment that has none, because that would leave
-        # a gap after the copies. A run of retention that has already read the index does not know of this copy.
-        # Raising the mark's version fails that run's commit, so that it reads the index again.
+        # Once a stream has copies, retention may truncate only segments that have one too, or it would leave a gap.
+        # A run of retention that has already read the index does not know of this copy. Its commit checks the mark's
+        # version, so writing the mark again, unchanged, makes that run start over.
         raise_mark_version(tx, mark)
         tx.put(path, encode_offloaded(copy))
 
@@ -91,7 +91,10 @@ async def add_copy(tree: RecordTree, paths: LogPaths, incarnation: int, copy: Of
 
 
 async def restore_copy(tree: RecordTree, paths: LogPaths, incarnation: int, copy: Offloaded) -> None:
-    """Add a segment's file to the index during a restore, even if the segment is truncated. Idempotent.
+    """Add a segment's file to the index during a restore. Idempotent.
+
+    Unlike `add_copy`, this accepts a truncated segment. It repeats an offload that has succeeded, after which the
+    segment may have been truncated, so that only the file has its records.
 
     Raises `StreamNotFoundError`, and `StreamConflictError` if the segment has another file.
     """
@@ -135,7 +138,7 @@ async def remove_copy(tree: RecordTree, paths: LogPaths, incarnation: int, numbe
 
 
 async def delete_index(tree: RecordTree, paths: LogPaths, incarnation: int) -> None:
-    """Delete a stream's index, but not its files."""
+    """Delete a stream's index, but not its files. If an offload job adds a record meanwhile, the index stays."""
     directory = paths.offload(incarnation)
     listing = await tree.children(directory, fresh=True)
     if listing is not None:

@@ -33,7 +33,11 @@ BACKLOG_PER_CALL = 2_000
 
 
 def create_page(paths: LogPaths, segments: Sequence[SegmentMetadata]) -> Create:
-    """Return the operation that stores consecutive completed segments, or one merged segment, as one page."""
+    """Return the operation that stores consecutive completed segments, or one merged segment, as one page.
+
+    A *merged* segment replaces several, and covers their numbers from `number` to `last_number`. For any other segment
+    those two are equal.
+    """
     first = segments[0].number
     last = segments[-1].last_number
     is_merged_segment = segments[0].merged is not None
@@ -60,7 +64,8 @@ async def page_oldest(tree: RecordTree, paths: LogPaths, names: Sequence[str], a
     """Move a stream's oldest segments into pages. Segments that do not fill a page keep their own records.
 
     - `names`: the names of the stream's segment records, in ascending order.
-    - `added`: how many segments the caller is adding. The work limit grows by that, so that paging keeps up.
+    - `added`: how many segments the caller is adding. A call moves at most that many plus `BACKLOG_PER_CALL`, so that
+      paging keeps up with any caller.
 
     Stops if other clients keep changing these segments. The next call continues the work.
     """
@@ -71,7 +76,7 @@ async def page_oldest(tree: RecordTree, paths: LogPaths, names: Sequence[str], a
         first = numbers[page * PAGE_SEGMENTS]
         try:
             was_moved = await transact(tree, partial(_move_into_page, tree, paths, first))
-        except (RecordRefused, StreamConflictError):  # `transact` has given up retrying
+        except (RecordRefused, StreamConflictError):  # the same refusal recurred, or too many races were lost
             return
         if not was_moved:  # `names` is outdated
             return
@@ -94,9 +99,11 @@ async def _move_into_page(tree: RecordTree, paths: LogPaths, first: int, tx: Tre
 
     Nothing is moved if some of them no longer have their own record.
 
-    The commit does not check the segments' versions, and yet cannot undo a concurrent truncation. That writes the mark
-    before it flags any segment. If it did so before the mark is read here, the page gets its flags from the mark. If it
-    does so later, the commit fails, because it checks the mark's version.
+    A truncation first stores its position in the truncation mark, and then flags each segment before that position as
+    truncated. The page must not lose these flags, although the commit does not check the segments' versions:
+
+    - If the mark was written before it is read here, this function sets the same flags itself.
+    - If the mark is written later, the commit fails, because it checks the mark's version.
     """
     mark = await load_mark(tree, paths)
     numbers = range(first, first + PAGE_SEGMENTS)
@@ -120,7 +127,7 @@ async def _commit_page(tx: TreeTransaction, paths: LogPaths, mark: Mark, segment
     is_indivisible = len(segments) == 1
     if is_indivisible or tx.limits.fits(operations):
         tx.include(*operations)
-        await tx.flush()
+        await tx.flush()  # commits now, and leaves `tx` empty for the next page
         return
     half = len(segments) // 2
     await _commit_page(tx, paths, mark, segments[:half])

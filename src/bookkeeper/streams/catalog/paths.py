@@ -177,8 +177,10 @@ def completed_name(number: int) -> str:
 def names_of_interest_to_a_writer(names: Iterable[str]) -> list[str]:
     """Select the segment records that a new writer must read, in their given order.
 
-    These are the segments in progress, which it must recover, and the newest completed one, after which it continues.
-    Any record whose name does not show a single segment number may hold the newest, so those are selected too.
+    - The segments in progress, which the writer must recover.
+    - The completed segment with the highest number in its name, after which the writer continues.
+    - All pages, which hold many segments, and old records without a number in their name. One of these may hold a
+      newer completed segment.
     """
     listed = list(names)
     wanted = set()

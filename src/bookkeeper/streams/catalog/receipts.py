@@ -110,7 +110,8 @@ class Receipts:
     async def around(self, label: Label, pin: Sequence[str] = ()) -> AsyncIterator[None]:
         """Store a receipt for the transaction that the block commits.
 
-        The label is stored before the block runs, and is confirmed only if the block succeeds.
+        The receipt's first entry, the label, is stored before the block runs. Its second entry says that the change was
+        committed, and is stored only if the block succeeds. The ledgers that the label lists decide its quorums.
 
         `pin` is empty, or has two items: a record's path and a text. The receipt then does not expire while that record
         contains the text.
@@ -159,18 +160,20 @@ class Receipts:
     ) -> Receipt | None:
         """Create a receipt's record, and then its ledger. Return None if the ledger's id is taken.
 
-        The record comes first, so that a crash cannot leak the ledger.
+        The record comes first, so that a crash cannot leak the ledger. The arguments are as in `open`.
         """
         registering = self._register(period, ledger_id, record_data)
         choosing_quorums = self._quorums(published)
         try:
-            write_quorum, ack_quorum = await overlapped(registering, choosing_quorums)  # runs both at once
+            # `overlapped` runs both at once, and returns the second's result.
+            write_quorum, ack_quorum = await overlapped(registering, choosing_quorums)
         except RecordExists:  # another receipt has this id
             return None
 
-        receipt_ledgers = self._ledgers.for_receipts(RECEIPT_KEY, write_quorum, ack_quorum)
+        ledger_factory = self._ledgers.for_receipts(RECEIPT_KEY, write_quorum, ack_quorum)
         try:
-            ledger = await receipt_ledgers.create_marked(ledger_id)  # its metadata gets the key and the creator's id
+            # The ledger gets these quorums, and its custom metadata gets `RECEIPT_KEY` and the creator's id.
+            ledger = await ledger_factory.create_marked(ledger_id)
         except LedgerExistError:
             # Another client's ledger has this id. The new record can stay until it expires. Expiry will keep that
             # ledger, because its creator's id differs from the one in the record.
@@ -179,8 +182,9 @@ class Receipts:
 
     async def _register(self, period: int, ledger_id: int, data: bytes) -> None:
         """Create a receipt's record. The first of a period also expires old receipts, in case no maintenance runs."""
+        # `create_new` returns whether it had to create the record's parent too, which is the period's directory.
         is_first_of_period = await create_new(self._tree, self._record_path(period, ledger_id), data)
-        if is_first_of_period:  # the period's directory was missing
+        if is_first_of_period:
             # The caller's change waits for the expiry, so the work is bounded. Expiring two old periods for each new
             # period still shrinks a backlog.
             with suppress(TimeoutError):
@@ -188,7 +192,11 @@ class Receipts:
                     await self.expire(max_periods=2)
 
     async def _current_period(self) -> int:
-        """Return the period by this machine's clock, corrected into the range that the cluster's clocks confirm."""
+        """Return the number of the period that includes the present time.
+
+        A wrong local clock would make a receipt expire early or late. So its time is clamped between the earliest and
+        the latest time that it can be according to the bookies' clocks.
+        """
         bounds = await self._ledgers.clock.bounds()
         now_ms = max(self._ledgers.wall_ms(), bounds.earliest)
         now_ms = min(now_ms, bounds.latest)
@@ -206,17 +214,19 @@ class Receipts:
         context = self._client.context
         wanted = self._ledgers.replication
         bookies = set(context.placement.writable)
-        if len(bookies) < wanted.write_quorum:  # bookies that are down or read-only must not lower the quorums
+        if len(bookies) < wanted.write_quorum:
+            # The cluster's size also counts bookies that are down or read-only, but listing those takes a request.
             known_bookies = await context.driver.discovery.list_all()
             bookies.update(known_bookies.value)
         cluster_size = max(len(bookies), 1)
         return min(wanted.write_quorum, cluster_size), min(wanted.ack_quorum, cluster_size)
 
     async def enlist(self, ledger_id: int, creator_id: bytes, *, expired: bool) -> None:
-        """Create the record that makes an existing ledger expire with the receipts of the current period.
+        """Create a receipt's record for an existing ledger, so that `expire` deletes it later. A restore calls this.
 
-        A restore uses this for the receipts that it finds, and for ledgers whose deletion it defers. The latter are
-        `expired`: they go to period 0, so `expire` deletes them as soon as garbage collection resumes.
+        - Not `expired`: a receipt that the restore has found. It joins the current period, and so gets another day.
+        - `expired`: a ledger that the restore would delete, but must keep while garbage collection is suspended. It
+          joins period 0, and so goes in the first expiry after that.
         """
         period = RELEASED_PERIOD if expired else await self._current_period()
         await create_if_missing(self._tree, self._record_path(period, ledger_id), creator_id)
@@ -254,12 +264,16 @@ class Receipts:
                 await self.expire(max_periods=1)  # the oldest period is that of the released ledgers
 
     async def _expired_among(self, periods: Sequence[int], now_ms: int) -> list[int]:
-        """Select the periods that are older than a day, and whose receipts no restore needs any more."""
+        """Select the periods that are older than a day, and whose receipts no restore needs any more.
+
+        Restoring the newest rotating backup would need the receipts since then, so those stay for up to a week.
+        """
         current_period = now_ms // PERIOD_MS
         older_than_a_day = [period for period in periods if period < current_period - KEPT_PERIODS]
         if not older_than_a_day:
             return []
-        if await self._client.context.driver.gc_suspended():  # as after a restore, which may still need any receipt
+        # A restore suspends garbage collection until the operator resumes it, and may need any receipt until then.
+        if await self._client.context.driver.gc_suspended():
             return []
         oldest_needed = current_period - await self._periods_kept_for_backup(now_ms)
         return [period for period in older_than_a_day if period < oldest_needed]
@@ -285,7 +299,11 @@ class Receipts:
         return sorted(int(name) for name in names if name.isdecimal())
 
     async def _delete_unless_pinned(self, period: int, ledger_id: int, *, current_period: int) -> None:
-        """Delete a receipt's ledger and then its record. Move a pinned receipt to the current period instead."""
+        """Delete a receipt's ledger and then its record, unless the receipt is pinned.
+
+        A pinned receipt's record moves to `current_period` instead. Its old period can then be deleted, and its pin is
+        checked again when the new one expires.
+        """
         path = self._record_path(period, ledger_id)
         node = await self._tree.get(path)
         if node is None:
@@ -302,7 +320,8 @@ class Receipts:
     async def _is_pinned(self, pin: Sequence[bytes]) -> bool:
         """Return whether a receipt must stay, because the record that its pin names still contains the pin's text.
 
-        `pin` is that record's path and the text, or is empty if the receipt has no pin.
+        `pin` has two items, that record's path and the text, or none if the receipt has no pin. For a publish they are
+        the sink's record and the publish's unique name, which stays in that record until the sink's next publish.
         """
         if not pin:
             return False
@@ -313,6 +332,11 @@ class Receipts:
 
 
 async def _move_record(old_path: str, new_path: str, tx: TreeTransaction) -> None:
+    """Move a record, unless it is gone.
+
+    The paths are equal when `Receipts.discard` meets a pinned receipt. The record then stays, because a transaction
+    keeps only its last change of each path, which is the `put`.
+    """
     node = await tx.get(old_path)
     if node is not None:
         tx.delete(old_path)
