@@ -37,12 +37,12 @@ class FormatCheck:
         """
         if self._has_passed:
             return
-        store = self._client.context.driver
-        directory = await store.cluster_directory()
-        level = await checked_format_level(store.tree, directory, namespace=(self._tree, self._path))
-        if level == NO_LEVEL:
+        cluster_store = self._client.context.driver  # has the level, even if the namespace is in another store
+        directory = await cluster_store.cluster_directory()
+        level = await checked_format_level(cluster_store.tree, directory, namespace=(self._tree, self._path))
+        if level == NO_LEVEL:  # and there is nothing to convert, or that call would have raised
             # Store the level before the caller writes any records, or the next check would take them for old ones.
-            await raise_format_level(store.tree, directory)
+            await raise_format_level(cluster_store.tree, directory)
         self._has_passed = True
 
 

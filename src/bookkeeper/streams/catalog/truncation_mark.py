@@ -8,6 +8,9 @@ can finish an interrupted one.
 
 The mark is deleted when its stream is deleted or renamed, and is never created again. So a transaction that requires it
 cannot change a later stream of the same name.
+
+A stream's *incarnation* is the `write_id` of its root record: the id of the store's transaction that created it. Its
+*layout record* (`paths.version`) holds `LAYOUT_VERSION`, except during a rename in steps, when it holds both names.
 """
 
 from __future__ import annotations
@@ -105,24 +108,29 @@ def require_unchanged(tx: TreeTransaction, mark: Mark) -> None:
 async def require_incarnation(tx: TreeTransaction, paths: LogPaths, mark_path: str) -> None:
     """Make the commit fail unless the stream that owns the truncation mark at `mark_path` still exists.
 
-    Only the mark's existence is checked, so a concurrent truncation causes no conflict.
+    That path contains the stream's incarnation, so no later stream of the same name has it. Only the mark's existence
+    is checked, so a concurrent truncation causes no conflict.
+
     Raises `StreamNotFoundError` once that stream is gone, and `StreamMetadataError` while it is being renamed.
     """
     if await tx.peek(mark_path) is None:
         # A rename in steps deletes the mark first. `check_layout` then raises the error that says how to finish it.
-        version = await tx.peek(paths.version)
-        if version is not None:
-            check_layout(version.data, paths)
+        layout_record = await tx.peek(paths.version)
+        if layout_record is not None:
+            check_layout(layout_record.data, paths)
         raise paths.not_found()
     tx.include(Check(mark_path))
 
 
 async def read_mark(tree: RecordTree, paths: LogPaths) -> Mark | None:
-    """Read a stream's truncation mark, or None if it has none. Raises `StreamNotFoundError`, `StreamMetadataError`."""
+    """Read a stream's truncation mark, or None if it has none. Unlike `load_mark`, this never creates it.
+
+    Raises `StreamNotFoundError`, `StreamMetadataError`.
+    """
     root = await tree.get(paths.root)
     if root is None:
         raise paths.not_found()
-    path = paths.truncation(incarnation=root.write_id)
+    path = paths.truncation(incarnation=root.write_id)  # the write that created the root identifies the stream
     node = await tree.get(path, fresh=True)
     return None if node is None else _decode(path, node)
 
@@ -158,7 +166,7 @@ async def _create_mark(tx: TreeTransaction, tree: RecordTree, paths: LogPaths, i
 
     Such a mark must never come back, because other transactions take it as proof that their stream exists.
     """
-    # A deletion or a rename changes this record, so reading it makes the commit fail if one of them comes first.
+    # A deletion or a rename changes the layout record, so `get` makes the commit fail if one of them comes first.
     layout_record = await tx.get(paths.version)
     if layout_record is None:
         raise paths.not_found()
@@ -175,22 +183,24 @@ async def _create_mark(tx: TreeTransaction, tree: RecordTree, paths: LogPaths, i
 
 async def create_marks(tx: TreeTransaction, streams: Sequence[LogPaths]) -> None:
     """Create the missing truncation marks of many streams, skipping those that are gone or being renamed."""
-    wanted = []
+    # Read the records of all streams together, so that the loop below finds them in the transaction's cache.
+    to_prefetch = []
     for paths in streams:
         marks_directory = layout.TRUNCATION_MARKS.below(paths.namespace)  # the commit creates it if it is missing
-        wanted += [paths.root, paths.version, marks_directory]
-    await tx.prefetch(wanted)
+        to_prefetch += [paths.root, paths.version, marks_directory]
+    await tx.prefetch(to_prefetch)
+
     for paths in streams:
         # `peek` adds no check to the commit, so a stream that is skipped cannot make it fail.
         root = await tx.peek(paths.root)
-        version = await tx.peek(paths.version)
-        if root is None or version is None:
+        layout_record = await tx.peek(paths.version)
+        if root is None or layout_record is None:
             continue
-        is_being_renamed = version.data != LAYOUT_VERSION
+        is_being_renamed = layout_record.data != LAYOUT_VERSION  # a rename stores the two names there instead
         if is_being_renamed:
             continue
         await tx.get(paths.version)  # makes the commit fail if a deletion or a rename comes first
-        tx.make(paths.truncation(incarnation=root.write_id))
+        tx.make(paths.truncation(incarnation=root.write_id))  # `make` leaves an existing mark as it is
 
 
 class _Stored(NamedTuple):

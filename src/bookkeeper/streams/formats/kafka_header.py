@@ -145,7 +145,8 @@ def fill_in_header(batch: BytesIO, fields: BatchFields, *, offset: int, epoch: i
 def extend_batch(batch: bytes, end: int) -> bytes:
     """Return the batch with its last offset set to `end - 1`, so that a consumer's next fetch starts at `end`.
 
-    `end` must lie beyond its last record. The batch is returned unchanged if a header cannot cover that many offsets.
+    This takes a consumer past offsets that have no records for it, such as those that compaction has removed. `end`
+    must lie beyond the last record. The batch is returned unchanged if a header cannot cover that many offsets.
     """
     offset, _length, epoch = _PLACEMENT.unpack_from(batch)
     fields = read_fields(batch)

@@ -27,7 +27,10 @@ def marked(segments: Sequence[SegmentMetadata], before: DLSN) -> list[SegmentMet
 
 
 def _flagged(segment: SegmentMetadata, before: DLSN) -> SegmentMetadata:
-    """Return a segment's metadata with its records before `before` flagged as truncated. No flag is ever undone."""
+    """Return a segment's metadata with its truncation flags set. No flag is ever undone.
+
+    `before` is the position of the first record to keep, which may lie in any segment of the stream.
+    """
     if segment.truncation is Truncation.TRUNCATED:
         return segment
     if segment.version < FIRST_NUMBERED:
@@ -35,13 +38,13 @@ def _flagged(segment: SegmentMetadata, before: DLSN) -> SegmentMetadata:
     if before.segment < segment.number:
         return segment  # all its records stay
 
-    last_record = segment.position(segment.last_entry, segment.last_slot)
-    cut_is_in_later_segment = before.segment > segment.last_number  # a merged segment has several numbers
-    loses_all_records = cut_is_in_later_segment or last_record < before
+    last_position = segment.position(segment.last_entry, segment.last_slot)
+    is_earlier_segment = before.segment > segment.last_number  # a merged segment spans `number` to `last_number`
+    loses_all_records = is_earlier_segment or last_position < before
     if loses_all_records:
         return segment.truncate(before=None)  # None flags the whole segment
 
-    # The cut is within this segment.
+    # The first record to keep is in this segment.
     if segment.version < FIRST_WITH_TRUNCATION:
         return segment  # this old format has no field for a first position, so it is flagged whole or not at all
     hides_more_records = segment.first < before  # `first` is the first position that is not truncated yet

@@ -24,7 +24,7 @@ Columns = str | Mapping[str, str]
 
 
 class StreamsBase:
-    """An open namespace, without any operations on its streams. `opened` holds the connections that `close` closes."""
+    """An open namespace, without any operations on its streams."""
 
     def __init__(
         self,
@@ -43,11 +43,12 @@ class StreamsBase:
         - `tree`, `path`: the metadata store that holds the namespace, and the namespace's path in it.
         - `replication`: the ensemble size and quorums of new ledgers, or None for those of the stored policies.
         - `client_id`: the name under which this client holds locks, or None for the host's name.
+        - `opened`: the connections that this object owns, and that `close` closes.
         - `federated`: whether DistributedLog has split the namespace into subnamespaces. It is then read-only.
         """
         self.path = path
         """The namespace's path in its metadata store."""
-        roll_forward = self._roller()
+        roll_forward = self._roller()  # after a restore of the metadata, gets back what was written since the backup
         self.context = NamespaceContext(client, tree, path, replication, client_id, federated, roll_forward)
         self._opened = opened
         self._closed = False

@@ -53,7 +53,8 @@ class Maintenance(Management):
     async def purge(self, name: str, policy: RetentionPolicy | None = None) -> Retained:
         """Apply a retention policy to a stream once and return the result.
 
-        `policy` defaults to the one stored by `set_policy`. If there is no policy, nothing is deleted.
+        `policy` defaults to the one stored by `set_policy`. If there is no policy, nothing is deleted. The result has
+        the position before which readers get no records, and the segments that were deleted.
 
         Offloaded records expire only if the stored policy's `offloaded_files` is `DELETE`. Without that setting, a
         stream that has offloaded records keeps each ledger until that ledger is offloaded too.
@@ -64,14 +65,15 @@ class Maintenance(Management):
         """
         stream = await self._writable(name)
         purged = await stream.purge(policy)
-        # `purged.truncated` is where the ledgers now start. Readers start earlier if offloaded files have more records.
+        # `purged.truncated` is where the ledgers now start. `begins` returns that position, or the start of the oldest
+        # offloaded file if that is earlier.
         first_readable = await stream.files.begins(purged.truncated)
         return Retained(first_readable, purged.deleted)
 
     async def compact(self, name: str, *, force: bool = False) -> Compacted:
         """Apply a stream's compaction and merging policies once and return the result.
 
-        - `force`: compact regardless of `min_dirty_ratio`.
+        - `force`: compact even if the share of bytes that were never compacted is below the policy's `min_dirty_ratio`.
 
         Only completed segments that all subscribers have read are compacted. Without a policy, this only deletes the
         ledgers that earlier calls replaced. Raises `StreamNotFoundError`, and the errors of reading and writing.
@@ -103,11 +105,11 @@ class Maintenance(Management):
         _check_grace(orphan_grace)
         await self.context.gate.enter()  # after a restore of the metadata, wait until it has been rolled forward
         try:
-            await self._finish_transactions()
+            await self._finish_transactions()  # step 1
         except BookKeeperError as error:  # the remaining steps can still run
             log.warning("could not finish Kafka's overdue transactions: %s", error)
-        await sweep(self.context, self._sweep_topics)
-        await self.context.start_archive_list()
+        await sweep(self.context, self._sweep_topics)  # step 2. `sweep` knows no topics, and calls back for those.
+        await self.context.start_archive_list()  # step 3
         names = [name async for name in self.list(recursive=True)]
         return await maintain_streams(self.context, names, orphan_grace)  # steps 4 and 5
 
@@ -118,11 +120,12 @@ class Maintenance(Management):
         """Remove the records that deleted topics have left. Overridden by `Namespace`, which knows topics."""
 
     async def run_maintenance(self, *, interval: float = 60.0, orphan_grace: float = GRACE_SECONDS) -> None:
-        """Call `maintain` every `interval` seconds until cancelled.
+        """Call `maintain` until cancelled, with a pause of `interval` seconds after each round.
 
         Several processes may run this: one is elected, and another takes over if it fails.
         """
         _check_grace(orphan_grace)
+        # `lead` waits for the namespace's maintenance lock, and runs the rounds for as long as it holds that.
         await lead(self.context, partial(self.maintain, orphan_grace=orphan_grace), interval)
 
 

@@ -72,14 +72,17 @@ class Management(StreamsBase):
         self.context.check_writable()
         if not ignore_topic:
             await self._guards.check_name(name)
-        records = await self.context.logs.create(name, exist_ok=exist_ok)
+        metadata = await self.context.logs.create(name, exist_ok=exist_ok)
         if row_type is not None:
-            # An empty stream without a schema gets these columns. If it has one, `require_columns` only checks that.
+            # An empty stream without a schema gets these columns. An existing schema is passed to `require_columns`,
+            # which leaves it unchanged, and raises if it lacks one of them.
             await self.context.settings(name).change_schema(row_type, require_columns)
-        may_reuse_name = records.retired  # an earlier stream with segments may have had this name
-        is_surely_new = not exist_ok  # with `exist_ok`, `records` may be those of a stream that existed before
-        if may_reuse_name and is_surely_new:
-            await self._store_creation_receipt(records)
+
+        # A restore repeats the deletion of an earlier stream of this name, so it must learn of this creation too.
+        name_may_be_reused = metadata.retired  # an earlier stream with segments may have had this name
+        is_surely_new = not exist_ok  # with `exist_ok`, the stream may have existed before this call
+        if name_may_be_reused and is_surely_new:
+            await self._store_creation_receipt(metadata)
 
     async def _store_creation_receipt(self, records: LogRecords) -> None:
         """Store a receipt for a new stream that has a deleted one's name.
@@ -89,6 +92,8 @@ class Management(StreamsBase):
         """
         with suppress(StreamNotFoundError):  # the new stream is already gone again
             description = await Stream(self.context, self.context.logs, records).describe()
+            # `Action` has no member for a creation. `SETTINGS` serves too, because the description names the stream
+            # and its incarnation.
             await self.context.decisions.store(Decision(Action.SETTINGS, [description]))
 
     async def exists(self, name: str) -> bool:
@@ -107,11 +112,12 @@ class Management(StreamsBase):
     ) -> None:
         """Delete a stream and its ledgers, waiting up to `lock_timeout` seconds for its writer to leave.
 
-        - `offloaded_files`: `"keep"` or `"delete"`. Default: what the stream's policy says.
+        - `offloaded_files`: `"keep"` or `"delete"`. Default: what the stream's policy says. If the stream has such
+          files, either this argument or the policy must choose.
 
-        Raises `UnsafeOperationError` if the stream has offloaded files and neither decides, or they cannot be deleted;
-        `StreamNotFoundError` (unless `missing_ok`), `NotOwnerError`; `LockError` if a subscriber or a waiting writer
-        uses the stream; `TopicError` for a topic's partition, unless `ignore_topic`.
+        Raises `UnsafeOperationError` if that choice is missing, or the files cannot be deleted; `StreamNotFoundError`
+        (unless `missing_ok`), `NotOwnerError`; `LockError` if a subscriber or a waiting writer uses the stream;
+        `TopicError` for a topic's partition, unless `ignore_topic`.
         """
         files = checked_choice(offloaded_files)
         try:
@@ -119,15 +125,15 @@ class Management(StreamsBase):
                 name, incarnation=None, lock_timeout=lock_timeout, ignore_topic=ignore_topic, files=files
             )
         except StreamNotFoundError:
+            # This may be the retry of a call that removed the stream, and failed before it had deleted the ledgers.
             await self._finish_interrupted_deletions()
             if not missing_ok:
                 raise
 
     async def _finish_interrupted_deletions(self) -> None:
         """Delete the ledgers that are left because a call of `delete` was interrupted after removing their stream."""
-        # The records that track such ledgers are kept among those of receipts. No receipt is stored here, so the
-        # policy, which sets the replication of new ones, does not matter.
-        receipts = self.context.receipts(StreamPolicy())
+        # Removing a stream *releases* its ledgers: it lists them beside the receipts, until they are deleted.
+        receipts = self.context.receipts(StreamPolicy())  # any policy will do: it applies only to new receipts
         await receipts.delete_released()
 
     async def _delete(
@@ -164,8 +170,8 @@ class Management(StreamsBase):
 
         A long stream is moved in steps and is unavailable meanwhile. If that is interrupted, repeat the call.
 
-        - `reuse_name`: allow a name that an earlier stream may have had. First discard the positions that readers have
-          saved for that stream, because this one accepts them.
+        - `reuse_name`: allow a name that an earlier stream may have had. Before you pass it, discard the positions that
+          readers have saved for that stream. The renamed stream would accept them, and those readers skip its records.
 
         Raises `UnsafeOperationError` for such a name without `reuse_name`; `StreamNotFoundError`, `StreamExistsError`,
         `NotOwnerError`, `LockError`; `Unsupported` if it has offloaded segments or records of Kafka's transactions;
@@ -173,11 +179,16 @@ class Management(StreamsBase):
         """
 
         async def prepare(context: NamespaceContext, source: str, target: str) -> None:
-            """Run the last checks and update the sinks. Called under the stream's write lock, before it moves."""
-            await check_no_files(context, source)  # raises if it would lose track of offloaded files still to delete
+            """Do the steps that need the stream's write lock. `rename_stream` calls this just before the move.
+
+            `source` and `target` are the old and the new name.
+            """
+            # A rename drops the stream's list of offloaded files. This raises if some may still have to be deleted.
+            await check_no_files(context, source)
             if not reuse_name:
                 await check_unused_name(context, source, target)
-            await follow_rename(context, source, target)  # the sinks that publish to it must also list its new name
+            # Maintenance deletes a sink once all streams that it lists are gone, so add the new name to those lists.
+            await follow_rename(context, source, target)
 
         if not ignore_topic:
             await self._guards.check_removal(old)  # raises for a topic's partition
@@ -195,10 +206,12 @@ class Management(StreamsBase):
     def list(self, prefix: str = "", *, recursive: bool = False) -> AsyncGenerator[str, None]:
         """Yield the names of the streams directly below `prefix` in ascending order; with `recursive`, of all below it.
 
-        A federated namespace is always listed recursively, one subnamespace at a time.
+        A federated namespace, which DistributedLog has split into subnamespaces, is always listed recursively, one
+        subnamespace at a time.
         """
         if self.context.federation is None:
             return self.context.logs.names(prefix, recursive=recursive)
+        # The federation compares plain text, so without the slash the prefix `a` would also match the stream `ab`.
         return self.context.federation.names(f"{prefix}/" if prefix else "")
 
     async def watch(self) -> AsyncGenerator[frozenset[str], None]:

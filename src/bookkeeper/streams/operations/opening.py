@@ -1,4 +1,10 @@
-"""Opens the writers and readers of streams (spec streams §15.6)."""
+"""Opens the writers and readers of streams (spec streams §15.6).
+
+A *standby* is a writer or reader that waits indefinitely for its lock, in order to take over from the holder.
+
+A new reader's `position` is its start as it was given, such as `LATEST` or a time. `StreamReader._resolve` replaces it
+with an exact position. Its optional argument is a txid below which the reader skips records, by default `NO_MINIMUM`.
+"""
 
 from __future__ import annotations
 
@@ -74,7 +80,10 @@ class WritersAndReaders(Management):
         """
 
         def write_policy(stored: StreamPolicy) -> WritePolicy:
-            """Return the writer's policy. The caller's `policy` takes precedence over the stream's stored one."""
+            """Return the writer's policy. The caller's `policy` takes precedence over the stream's stored one.
+
+            This is a callback because `Stream.open_writer` reads the stored policy, after the wait for the lock.
+            """
             return stored.for_writer(policy)
 
         async def attempt() -> StreamWriter:
@@ -86,8 +95,11 @@ class WritersAndReaders(Management):
             stream = await self._stream_with_advice(name)
             if keyed:
                 await stream.settings.require_keyed()
+
             lock = await stream.writer_lock(lock_timeout)
             writer = await stream.open_writer(lock, write_policy, reopen_timeout=retry_seconds)
+
+            # Install the checks that each append must pass.
             payloads_are_values = writer.core.keyed and not encoded
             if payloads_are_values:
                 writer.core.check_payload = checked_value  # refuses a value that looks like an encoded record
@@ -126,10 +138,12 @@ class WritersAndReaders(Management):
           retention keeps its unread records.
         - `exclusive`: keep out other readers that pass `exclusive=True`.
         - `lock_timeout`: seconds to wait for another reader to leave; None waits indefinitely.
-        - `skip_truncated`: continue after truncated records instead of raising `TruncatedError`. From a stale
-          position, continue at the first new record.
-        - `default_start`: where a subscriber without a stored position starts, such as `LATEST`. Stored at once.
-          A time or `TxId` that the stream has not reached still applies on resuming, but `position` and `lag` omit it.
+        - `skip_truncated`: continue after truncated records instead of raising `TruncatedError`. It also covers a stale
+          position, whose records were lost in a restore or deleted with an earlier stream of this name. The reader
+          then continues at the first new record.
+        - `default_start`: where a subscriber without a stored position starts, such as `LATEST`. Stored at once. If it
+          is a time or `TxId` that the stream has not reached, the subscriber skips earlier records even after it
+          resumes. `position` and `lag` do not take that into account.
         - `skip_lost`: continue after entries that no bookie can ever serve again, and list them in `reader.skipped`.
           An outage still raises.
         - `recover_abandoned`: complete a dead writer's segment if its last records are hidden. With False the reader
@@ -145,28 +159,31 @@ class WritersAndReaders(Management):
         async def attempt() -> StreamReader:
             """Create the reader, take its locks and find its start. A standby repeats this after errors."""
             stream = await self._stream_with_advice(name)
-            await self._guards.note_reader(stream)  # warns if the stream is now only one partition of a topic
+            # If the stream has become a topic with more partitions, warn that this reader gets only the first.
+            await self._guards.note_reader(stream)
             locks = ReaderLocks(subscribers_of(self.context, name), subscriber) if needs_locks else None
             reader = StreamReader(
-                stream.segments,
+                stream.segments,  # the segments that are in ledgers
                 default_start if start is None else start,
                 until=None if until is None else checked_position(until),
                 tail=tail,
                 idle_timeout=idle_timeout,
                 ignore_truncation=ignore_truncation,
-                right=locks,  # its right to read and acknowledge, which ends if another reader takes a lock over
+                right=locks,  # it may read and acknowledge only until another reader takes one of these over
                 skip_truncated=skip_truncated,
                 catalog=stream.history,  # all the stream's segments, including offloaded ones
                 skip_lost=skip_lost,
                 abandoned=stream.abandoned() if may_recover else None,  # recovers the last records of a dead writer
             )
+
+            # The locks come first, because their previous holder can move the subscriber's position until it leaves.
             try:
                 if locks is not None:
                     directories = _read_lock_directories(stream.paths, subscriber, exclusive=exclusive)
                     await self._lock_reader(reader, locks, directories, lock_timeout)
                 await self._find_start(reader, name, subscriber, has_given_start=start is not None)
             except BaseException:
-                await reader.close()
+                await reader.close()  # which releases the locks taken so far
                 raise
             return reader
 
@@ -179,13 +196,18 @@ class WritersAndReaders(Management):
         """Take the lock in each directory for a reader, waiting up to `timeout` seconds for each."""
         for directory in directories:
             await locks.take(self.context.new_lock(directory), timeout)
-        # A lock regained after a lost session counts only if no restore has removed records already read.
+        # A lock that is lost with the metadata session is acquired again automatically. The metadata may have been
+        # restored in between, so the lock first calls `_check_history`, which raises if records already read are gone.
         locks.validate_with(reader._check_history)
 
     async def _find_start(
         self, reader: StreamReader, name: str, subscriber: str | None, *, has_given_start: bool
     ) -> None:
-        """Resolve a reader's start, such as `LATEST` or a time, to a position in the stream `name`."""
+        """Resolve a reader's start, such as `LATEST` or a time, to a position in the stream `name`.
+
+        For a subscriber that has no position yet, this may also store one. `has_given_start` says that the caller of
+        `open_reader` has passed `start`, which takes precedence over a stored position.
+        """
         if subscriber is None:
             await reader._resolve()
             return
@@ -198,8 +220,8 @@ class WritersAndReaders(Management):
     async def _run_attempts(self, attempt: Callable[[], Awaitable[T]], *, is_standby: bool) -> T:
         """Return the writer or reader that `attempt` opens.
 
-        A *standby* waits indefinitely for a lock, in order to take over. For it, `attempt` is repeated after errors of
-        the lock or the metadata store. Any other caller has one attempt.
+        A standby waits indefinitely for its lock, so for it `attempt` is repeated after errors of the lock or the
+        metadata store. Any other caller has one attempt.
         """
         pauses = Pauses(STANDBY_BACKOFF)
         while True:
@@ -216,6 +238,11 @@ class WritersAndReaders(Management):
         """Return access to a stream's subscribers and their positions. Raises `InvalidStreamNameError`."""
 
         async def segments_near(position: DLSN | None) -> Sequence[SegmentMetadata]:
+            """Return the stream's segments around a position, or all of them for None.
+
+            `Subscriptions` needs them for *tags*: the ledger ids in positions, which tell apart segments that had the
+            same number. It adds tags to the positions that it returns, and checks those that it is given.
+            """
             stream = await self._stream(name)
             return await stream.history.near(position)
 
@@ -228,7 +255,7 @@ class WritersAndReaders(Management):
         raises the same errors as `open_writer`.
         """
         stream = await self._stream(name)
-        is_sealed = stream.records.max_txid.value == END_TXID
+        is_sealed = stream.records.max_txid.value == END_TXID  # sealing raises the highest txid to this value
         if is_sealed:
             return
         async with self.open_writer(name, lock_timeout=lock_timeout) as writer:
@@ -252,15 +279,18 @@ class WritersAndReaders(Management):
         A record becomes visible through a later entry, which a dead writer cannot send. This method then completes the
         open segment, as `recover` does. Readers and `maintain` do this automatically.
 
-        It acts only if nobody holds the write lock, and the same records stay invisible for two seconds. A live writer
-        that has lost its lock makes its records visible at once, so unlike `recover` this never fences one. Both
-        methods raise the same errors.
+        Unlike `recover`, it never fences a live writer. It acts only if nobody holds the write lock, and the same
+        records stay invisible for two seconds. A live writer that has lost its lock does not meet that condition,
+        because it makes its records visible at once. Raises the same errors as `recover`.
         """
         return await recover_if_writer_died(self.context, name)
 
 
 async def _resume_subscriber(reader: StreamReader, subscribers: StoredSubscribers, subscriber: str) -> None:
-    """Start a reader at its subscriber's stored position. Without one, it stays at its `default_start`."""
+    """Start a reader at its subscriber's stored position. Without one, start at `default_start` and store that.
+
+    On entry, `reader.position` holds `default_start`.
+    """
     stored = await subscribers.position(subscriber)
     min_txid = NO_MINIMUM
     if stored is not None:
@@ -274,15 +304,16 @@ async def _resume_subscriber(reader: StreamReader, subscribers: StoredSubscriber
 async def _start_subscriber_as_given(reader: StreamReader, subscribers: StoredSubscribers, subscriber: str) -> None:
     """Start a subscriber's reader at the caller's `start`, which `reader.position` holds on entry.
 
-    Only `EARLIEST` can become the subscriber's first position. Any other start is left to the caller's first `ack`.
+    Storing a position acknowledges all records before it. `EARLIEST` has none before it, so it is stored for a
+    subscriber that has not started yet. Any other start is left to the caller's first `ack`.
     """
     if reader.position == EARLIEST:
         stored = await subscribers.position(subscriber)
-        await reader._resolve(NO_MINIMUM)
+        await reader._resolve(NO_MINIMUM)  # unlike a resumed reader, it skips no records by txid
         await _store_first_position(reader, stored)
     else:
         await reader._resolve()
-        # Taking the lock may have created the subscriber. Record that, so that a restore creates it too.
+        # Taking the lock may have created the subscriber. Store a receipt for that, so that a restore creates it too.
         await subscribers.announce(subscriber)
 
 
@@ -291,7 +322,7 @@ async def _store_first_position(reader: StreamReader, stored: DLSN | None) -> No
 
     This cannot wait for the caller's first `ack`: after a restart, `EARLIEST` or `LATEST` could mean another position.
     """
-    has_not_started = stored is None or stored == EARLIEST
+    has_not_started = stored is None or stored == EARLIEST  # `EARLIEST` is (0, 0, 0), so it acknowledges no record
     if has_not_started:
         await reader.ack()  # without an argument, this stores `reader.position`
 

@@ -36,8 +36,10 @@ class Policies(StreamsBase):
     ) -> None:
         """Store the whole policy of a stream, or the namespace's default policy if `name` is None.
 
-        The policy applies to writers opened later and to the next `purge`. A partition or a stream with keyed records
-        keeps its codec unless the policy names another, because readers would otherwise get the records undecoded.
+        The policy applies to writers opened later and to the next `purge`.
+
+        Its codec says how payloads are stored: `raw` as they are, or `kv1` with a key, headers and a timestamp. If it
+        names none, a partition or a stream with keyed records keeps its codec, so that readers can still decode them.
 
         - `replace`: remove the stored fields that `policy` lacks. To keep them, use `update_policy`.
         - `ignore_topic`: store the policy as it is, even if that changes the codec or compaction of a partition.
@@ -60,11 +62,16 @@ class Policies(StreamsBase):
 
             await namespace.update_policy("audit", max_age=365 * 86400, ack_quorum=3)
 
-        - `changes`: fields of `StreamPolicy`, which None removes, or fields of its parts, such as `max_bytes`,
-          `roll_age`, `write_quorum` or `min_lag`. Those of `MergingPolicy` have the prefix `merge_`. The booleans
-          `compact` and `merge` switch these features. A `max_age` or `max_bytes` turns automatic retention on, unless
-          `mode` is given or is `EXPLICIT`.
-        - `ignore_topic`, `encoded`: as for `set_policy`.
+        Each keyword in `changes` is one of these:
+
+        - A field of `StreamPolicy`. The value None removes it.
+        - A field of one of its parts, such as `max_bytes`, `roll_age`, `write_quorum` or `min_lag`. Those of
+          `MergingPolicy` have the prefix `merge_`.
+        - `compact` or `merge`, a boolean that switches that feature on or off.
+
+        A `max_age` or `max_bytes` also sets the retention's `mode` to `AUTO`, which deletes the segments beyond that
+        limit. It does not if you pass `mode` too, or if the mode is `EXPLICIT` already. `ignore_topic` and `encoded`
+        are as for `set_policy`.
 
         Raises `IncorrectParameterError` for an unknown field, `ConfigurationError`, and the errors of `set_policy`.
         """
@@ -97,6 +104,7 @@ class Policies(StreamsBase):
         row_type = parse_columns(columns)
         stream = await self._writable(name)
         async with changing_settings(self.context, stream):  # stores a receipt, from which a restore repeats the change
+            # This stores `StreamSchema.with_columns(old_schema, row_type)`, or just `row_type` if there is no schema.
             return await stream.settings.change_schema(row_type, StreamSchema.with_columns)
 
     async def archives(self) -> Sequence[str]:

@@ -45,10 +45,13 @@ class Publishing(Policies):
         if run is None:
             run = Publisher(self.context).new_run()  # only a random name: nothing is stored yet
         path = run_path(sink_path(self.path, sink), epoch, run)
-        now = await self.context.ledgers.clock.bounds()  # the earliest and the latest that the time can be
-        first_heartbeat_ms = now.latest  # an earlier time could make the run look abandoned too soon
+
+        # A run whose last heartbeat is too old counts as abandoned, and its ledgers are deleted. So the first heartbeat
+        # gets the latest time that it can be now.
+        now = await self.context.ledgers.clock.bounds()
+        first_heartbeat_ms = now.latest
         await begin_run(self.context.tree, path, query, first_heartbeat_ms, exist_ok=is_named_by_caller)
-        return await self.join_staging(path)
+        return await self.join_staging(path)  # the creator gets its `Staging` as any other process does
 
     async def give_up_staging(self, sink: str, path: str) -> None:
         """Abandon a sink's staged write unless it was committed, and delete its uncommitted ledgers. Idempotent."""
@@ -100,8 +103,8 @@ class Publishing(Policies):
         - `key`: a sink name and batch number (epoch) that make the call idempotent. Without a key, a repeated call is
           recognised only while its segments are in the stream.
         - `staging`: the `Staging` that tracks the ledgers, or its path. Its ledgers not in `drafts` are deleted.
-        - `reset`: let another query take the sink over with its own epochs. A key without a query id may then also
-          repeat an epoch with another fingerprint, or use a lower epoch.
+        - `reset`: let another query take the sink over with its own epochs. If `key` has no query id, `reset` also
+          allows what is otherwise a conflict: a lower epoch, or the latest epoch with another fingerprint.
         - `supersede`: atomically truncate the streams' existing records. `purge` or `truncate` deletes their ledgers.
         - `force`: with `supersede`, also truncate records that a subscriber has not acknowledged.
         - `lock_timeout`: seconds to wait for each stream's writer to leave; None waits indefinitely.

@@ -76,6 +76,7 @@ class Queries(WritersAndReaders):
         else:
             raise IncorrectParameterError("pass exactly one of txid and time")
         stream = await self._stream(name)
+        # This reader only resolves its start to a position. `history` lets it search the offloaded segments too.
         reader = StreamReader(stream.segments, wanted, tail=False, catalog=stream.history)
         return await reader.locate()
 

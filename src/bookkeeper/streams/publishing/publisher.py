@@ -16,9 +16,9 @@ A run has one *token* record per staged ledger. The transaction that publishes t
 if that is gone.
 
 Each transaction gets a *receipt* (`catalog.receipts`): a small ledger from which a restore of older metadata repeats
-it. Its first entry, the *label*, describes the transaction and is stored before the commit. A second entry confirms the
-commit. A client that finds its publish done confirms that in another receipt, because the first publisher may have died
-before it could. Receipts expire, but a *pinned* one stays for as long as it describes its sink's latest publish.
+it. Its first entry, the *label*, describes the transaction and is stored before the commit. After the commit, a second
+entry *confirms* the receipt. A publisher may die in between, so a client that finds its publish done stores an *extra
+receipt*, which says so. Receipts expire, but a *pinned* one stays as long as it describes its sink's latest publish.
 """
 
 from __future__ import annotations
@@ -191,10 +191,13 @@ class Publisher:
         self._ledgers = context.ledgers
         self._runtime = context.runtime
         self._own_drafts: dict[SegmentDraft, SegmentDraft] = {}
-        """The drafts of this client's publish in parts, each as its own key. A draft that is read back from a part
-        lacks `max_time`, but still compares equal, and so finds its original here."""
+        """The originals of the drafts that this publisher has stored in parts, for `_read_part`.
+
+        A part omits `max_time`, the bound on a draft's timestamps that speeds up searches by time. Equality ignores
+        that field too, so a draft that is read back from a part is the key of its original.
+        """
         self._ledger_labels: dict[int, LedgerLabel] = {}
-        """The metadata of the ledgers that were checked, by id."""
+        """The ledgers that have passed `_check_ledgers`, by id, each with its metadata for a receipt."""
 
     async def publish(
         self,
@@ -217,7 +220,9 @@ class Publisher:
             published = await self._transact(partial(self._attempt, request, locks))
             if published is not None:
                 return published
-            # The publish was too large for one transaction, and is committed as parts that are not visible yet.
+
+            # None means that the publish was too large for one transaction. It is committed as a list of parts, whose
+            # segments must still be appended.
             assert key is not None  # only a publish with a key is split
             await self._publish_parts(key.sink, locks)
             marker, _ = await self.load(key.sink)  # the marker now has the segment numbers of all parts
@@ -252,8 +257,10 @@ class Publisher:
             raise StreamConflictError(f"the metadata store keeps refusing the publish: {error}") from error
 
     async def load(self, sink: str) -> tuple[Marker | None, Version | None]:
-        """Return a sink's marker, or None if it has published nothing, and the version of the sink's record, or None
-        if that does not exist. Raises `StreamMetadataError`."""
+        """Return a sink's marker, and the version of the record that holds it. Raises `StreamMetadataError`.
+
+        The marker is None if the sink has published nothing. The version is None too if the record does not exist.
+        """
         await self._context.gate.enter()  # a restored marker may be out of date until the store is rolled forward
         path = sink_path(self._namespace, sink)
         node = await self._tree.get(path, fresh=True)
@@ -280,7 +287,7 @@ class Publisher:
         """Add a publish to the transaction `tx`, unless the sink has it already, and return the result.
 
         None means that the transaction commits it as parts, which the caller must then publish. Raises `Conflict` to
-        make the transaction start again.
+        make the transaction start again, and `EpochConflictError` if the key conflicts with the sink's latest publish.
         """
         sink = None
         if request.key is not None:
@@ -293,13 +300,14 @@ class Publisher:
                 assert sink.marker is not None
                 return await self._acknowledge_repetition(request.drafts, sink.name, sink.marker)
 
+        # The batch is new to its sink (`Decision.PUBLISH`), or the publish has no sink.
         await self._check_ledgers(request.drafts)
         locked = await locks.acquire(request.drafts)
         async with locks.restarting():
             return await self._append(tx, request, sink, locked)
 
     async def _acknowledge_repetition(self, drafts: Drafts, sink: str, marker: Marker) -> Published:
-        """Return the result of a batch that the sink has published before, after confirming it in a receipt.
+        """Return the result of a batch that the sink has published before, after storing an extra receipt for it.
 
         Raises `EpochConflictError` if the drafts name a stream that the published batch did not have.
         """
@@ -338,25 +346,32 @@ class Publisher:
     ) -> Published | None:
         """Add the new segments, the sink's marker and the end of the staging run to `tx`, and return the result.
 
-        If that is too much for one transaction, make `tx` commit the drafts as parts instead, and return None.
+        If that is too much for one transaction, make `tx` commit the drafts as parts instead, and return None. If the
+        ledgers are segments already, `_acknowledge_existing` decides the result.
+
+        A caller that passes a `sink` must have checked in its marker that this batch is new. Without a sink, the call
+        may be a repetition, which only the streams' segments can show.
         """
+        # Add the changes to the streams.
         now_ms = self._runtime.wall_ms()
-        is_new_batch = sink is not None  # `_attempt` has seen that in the sink's marker. Without one, it is unknown.
-        attached = await self._attach(tx, request.drafts, locked, now_ms, is_new_batch=is_new_batch)
+        caller_checked_marker = sink is not None
+        attached = await self._attach(tx, request.drafts, locked, now_ms, is_new_batch=caller_checked_marker)
         if attached.were_there:
             return await self._acknowledge_existing(tx, attached, sink)
         if request.supersede:
             await self._supersede(tx, attached, locked, force=request.force)
 
-        run = None if request.run is None else await open_run(self._tree, request.run)
+        # Record the publish in the sink's marker, end the staging run, and delete the tokens of the published ledgers.
+        staging_run = None if request.run is None else await open_run(self._tree, request.run)
         marker = None
         if sink is not None:
-            marker = self._new_marker(request, sink, run, attached.spans, now_ms)
+            marker = self._new_marker(request, sink, staging_run, attached.spans, now_ms)
             store_marker(tx, sink.path, marker)
-        if run is not None:  # the commit fails if the garbage collector has ended the run or deleted a token
-            take_run(tx, run)
-            take_tokens(tx, run.path, _staged_ids(request.drafts))
+        if staging_run is not None:  # the commit fails if the garbage collector has ended the run or deleted a token
+            take_run(tx, staging_run)
+            take_tokens(tx, staging_run.path, _staged_ids(request.drafts))
 
+        # Usually all that fits, and only the receipt is missing.
         operations = await tx.operations()
         if _fits_one_transaction(tx, operations):
             label = self._label(attached.labels, sink, marker)
@@ -365,23 +380,24 @@ class Publisher:
             await tx.hold(self._receipt(label, request.drafts))  # stored now, and confirmed after the commit
             return Published(already=False, streams=attached.spans)
 
+        # It does not fit, so replace these changes with a commit of parts.
         _check_can_split(request, attached, operation_count=len(operations))
         assert sink is not None  # the publish has a key, and so a sink and a marker
         assert marker is not None
         tx.discard()  # the changes above have only served to validate and measure the publish
-        await self._commit_parts(tx, request.drafts, sink, marker, run, attached.labels)
+        await self._commit_parts(tx, request.drafts, sink, marker, staging_run, attached.labels)
         return None
 
     async def _acknowledge_existing(self, tx: TreeTransaction, existing: _Attached, sink: _Sink | None) -> Published:
-        """Return the result of a publish whose ledgers are segments already, and make `tx` confirm it in a receipt.
+        """Return the result of a publish whose ledgers are segments already, and store an extra receipt for it.
 
         That is a valid repetition only without a sink. With one, `_attempt` has seen in the marker that this batch is
         new, so another batch has published the ledgers, and `IncorrectParameterError` is raised.
         """
         if sink is not None:
             raise IncorrectParameterError("these ledgers are segments already, from another epoch")
-        # The first publisher may have died before confirming its receipt, so store and confirm another.
-        await tx.hold(self._receipt(self._label(existing.labels)))
+        # The first publisher may have died before confirming its own receipt.
+        await tx.hold(self._receipt(self._label(existing.labels)))  # stored now, and confirmed when `tx` ends
         return Published(already=True, streams=existing.spans)
 
     async def _attach(
@@ -430,28 +446,28 @@ class Publisher:
         """Make `tx` append drafts to one stream, unless they are its segments already. Return the segments' numbers
         and the stream's label in either case. `_attach` describes the flags."""
         stream, lock = locked
-        label = await stream.settings.describe(stream.records)
-        store = stream.segments.owned(lock)
+        label = await stream.settings.describe(stream.records)  # its identity and settings, without segments so far
+        segment_store = stream.segments.owned(lock)  # the view through which the lock's holder can change segments
         # Detecting a repetition takes the whole segment list. The newest segments suffice if the batch is new and its
         # ledgers are staged: had another batch published one, its token would be gone, and the commit would fail.
         if is_new_batch and all(draft.staged for draft in drafts):
-            store.read_only_newest(len(drafts))
-        await recover_stream(store, now_ms)  # completes any open segment, since the new ones must follow it
-        state = await store.load()
+            segment_store.read_only_newest(len(drafts))  # lets `load` omit the older segments
+        await recover_stream(segment_store, now_ms)  # completes any open segment, since the new ones must come after it
+        state = await segment_store.load()
 
         existing_span = already_there(state, drafts)
         if existing_span is not None:
             return _found_in_stream(state.segments, existing_span, label)
 
-        # A committed publish must finish. So it ignores the limit on segments, and `place` increases txids that are too
-        # low instead of refusing them.
+        # `place` gives the drafts their segment numbers and txids. A committed publish must finish, so it ignores the
+        # limit on segments, and `place` increases txids that are too low instead of refusing them.
         if not is_committed:
-            store.check_capacity(len(drafts))
+            segment_store.check_capacity(len(drafts))
         new_segments = place(state, drafts, now_ms, decided=is_committed)
-        await store.attach(tx, new_segments)  # leaves their final metadata in `store.attached`
+        await segment_store.attach(tx, new_segments)  # leaves their final metadata in `segment_store.attached`
         predecessor = state.segments[-1] if state.segments else None
-        span = store.attached[0].number, store.attached[-1].number
-        return _AttachedToStream(span, label.with_segments(predecessor, *store.attached), were_there=False)
+        span = segment_store.attached[0].number, segment_store.attached[-1].number
+        return _AttachedToStream(span, label.with_segments(predecessor, *segment_store.attached), were_there=False)
 
     async def _supersede(
         self, tx: TreeTransaction, attached: _Attached, locked: Mapping[str, _Locked], *, force: bool
@@ -472,11 +488,15 @@ class Publisher:
     def _new_marker(
         self, request: _Request, sink: _Sink, staging_run: Run | None, spans: Mapping[str, tuple[int, int]], now_ms: int
     ) -> Marker:
-        """Return the marker that records this publish as done. `spans` has each stream's first and last new segment."""
+        """Return the marker that records this publish as done. `spans` has each stream's first and last new segment.
+
+        A marker names two runs. `staged` is the staging run in which the ledgers were written. `run` is a new id for
+        this attempt, and also names the run that stores its parts if it needs any.
+        """
         assert request.key is not None
         return Marker(
             epoch=request.key.epoch,
-            run=self.new_run(),  # identifies this attempt, and names the run of its parts if it needs any
+            run=self.new_run(),
             staged=None if staging_run is None else staging_run.name,
             fingerprint=request.key.fingerprint,
             query=request.key.query,
@@ -490,7 +510,8 @@ class Publisher:
     def _label(self, streams: list[StreamLabel], sink: _Sink | None = None, marker: Marker | None = None) -> Label:
         """Describe a transaction for its receipt.
 
-        With a sink, the label has the `marker` that the transaction stores, and in `follows` the one that it replaces.
+        Pass `sink` and `marker` if the transaction stores that marker. The label then has both it and, in `follows`,
+        the marker that it replaces. A restore takes `follows` as evidence that the earlier publish was committed.
         """
         label = Label(Kind.RECEIPT, self._namespace, streams, ledgers=[])  # `_receipt` adds the ledgers
         if sink is None or marker is None:
@@ -504,6 +525,7 @@ class Publisher:
         """Store a receipt with this label before the block, and confirm it if the block succeeds.
 
         The receipt is replicated like the stream with the highest ack quorum, so that it is as durable as the records.
+        If it concerns no stream, as for an empty batch, it is instead stored after the block, and a failure is ignored.
 
         - `drafts`: their ledgers are added to the label.
         - `pinned`: keep the receipt for as long as it describes the sink's latest publish.
@@ -513,7 +535,8 @@ class Publisher:
         drafts = drafts or {}
         ledger_labels = await gather_bounded(self._ledger_label, _flatten(drafts), CHECKED_AT_ONCE)
         label = replace(label, ledgers=ledger_labels)
-        pin = self._pin(label) if pinned else []
+        pin = self._pin(label) if pinned else []  # with an empty pin, the receipt expires as usual
+
         if label.streams:
             policies = [policy_of(stream) for stream in label.streams]
         else:
@@ -536,19 +559,20 @@ class Publisher:
         return known or LedgerLabel.of(await self._ledgers.metadata(draft.ledger_id))
 
     def _pin(self, label: Label) -> list[str]:
-        """Return the pin for a label's receipt: a record's path and a text, or an empty list if it has no sink.
+        """Return the pin for a label's receipt: `[path of the sink's record, run id of the label's marker]`.
 
-        A receipt stays while that record contains that text. Here they are the sink's record and the marker's run id,
-        which the sink's next publish replaces.
+        The receipt does not expire while that record contains that id, which is until the sink's next publish. A label
+        without a sink gets an empty list, which means no pin.
         """
-        marker_text = label.marker or label.follows  # the label from `confirm` has only the marker that was found
+        # An extra receipt stores no new marker. It has the marker of the publish that it is about in `follows`.
+        marker_text = label.marker or label.follows
         if not label.sink or not marker_text:
             return []
         path = sink_path(self._namespace, label.sink)
         return [path, decode_marker(marker_text.encode(), path).run]
 
     async def confirm(self, sink: str, marker: Marker) -> None:
-        """Store a receipt which proves to a restore that the publish in `marker` was committed.
+        """Store an extra receipt, which shows a restore that the publish in `marker` was committed.
 
         Call this before acknowledging a publish that another attempt has committed. That attempt may have died before
         confirming its own receipt, which then shows only that the publish may have happened.
@@ -556,16 +580,16 @@ class Publisher:
         if not marker.streams:
             return  # it has added no segments that a restore could lose
         path = sink_path(self._namespace, sink)
-        # Pin only one confirmation per publish. An idle ingest job confirms the same publish at each start, and pinned
-        # receipts would pile up.
+        # Pin only one extra receipt per publish, or they would pile up: an idle ingest job calls this at each start.
+        # `is_confirmed` reads a note under the sink's record, which says that this publish has such a pinned receipt.
         needs_pin = not await is_confirmed(self._tree, path, marker.run)
 
-        # The label describes no change. Its `follows` says that this marker was found in the store.
+        # The label describes no change. A restore takes any marker in a label's `follows` as committed.
         label = replace(self._label(streams=[]), sink=sink, follows=encode_marker(marker).decode())
         async with self._receipt(label, pinned=needs_pin, about_streams=marker.streams):
             pass  # there is nothing to commit between storing the receipt and confirming it
 
-        # Make `is_confirmed` true from now on, unless parts remain: the final marker then needs a pinned receipt too.
+        # Write that note, unless parts remain: the marker then changes again, and its final state needs a pin too.
         if needs_pin and marker.state is State.DONE:
             await note_confirmed(self._tree, path, marker.run)
 
@@ -582,17 +606,20 @@ class Publisher:
     ) -> None:
         """Store the drafts as parts in a new run, and make `tx` commit a marker that lets any client publish those.
 
-        `tx` adds no segments. It takes (ends) the new run and the staging run, so that the garbage collector can no
-        longer abandon them.
+        `tx` adds no segments. `marker` describes the finished publish, and `streams` has the label of each stream.
         """
         parts_run = run_path(sink.path, marker.epoch, marker.run)
         parts = await self._store_parts(drafts, parts_run, marker)
 
+        # The marker lists no segments yet: each part adds its own.
         unfinished = replace(marker, state=State.PUBLISHING, streams={}, parts=len(parts))
         store_marker(tx, sink.path, unfinished)
+
+        # End the run of the parts and that of the ledgers, so that the garbage collector can no longer abandon them.
         take_run(tx, await open_run(self._tree, parts_run))
         if staging_run is not None:
             take_run(tx, staging_run)
+
         # This receipt describes no new segments, because each part gets a receipt of its own. It has the parts instead.
         streams_without_segments = [replace(stream, segments=[]) for stream in streams]
         label = self._label(streams_without_segments, sink, unfinished)
@@ -602,10 +629,12 @@ class Publisher:
     async def _store_parts(self, drafts: Drafts, parts_run: str, marker: Marker) -> list[bytes]:
         """Begin a run at the path `parts_run`, store the drafts in it as parts, and return those.
 
-        This happens outside the transaction. Until that commits, no marker points to the parts.
+        This happens outside the transaction. Until that commits, no marker points to the parts. `marker` is not stored
+        here: it gives the run its query id and first heartbeat, and its size limits that of a part.
         """
         await begin_run(self._tree, parts_run, marker.query, marker.time)
-        self._own_drafts = {draft: draft for draft in _flatten(drafts)}  # so that `_read_part` finds the originals
+        # A part omits each draft's `max_time`, so keep the originals for `_read_part`.
+        self._own_drafts = {draft: draft for draft in _flatten(drafts)}
         parts = self._encode_parts(drafts, parts_run, marker)
         for number, part in enumerate(parts):
             await add_part(self._tree, parts_run, number, part)
@@ -623,13 +652,14 @@ class Publisher:
         rows = []
         for name, stream_drafts in sorted(drafts.items()):
             rows += [(name, draft.to_json()) for draft in stream_drafts]
-        names = [name for name, _ in rows]
+        stream_of_each_row = [name for name, _ in rows]
         marker_bytes = len(encode_marker(marker))
+        # `fits` takes one stream name per segment, and returns whether one transaction can append those segments.
         fits = partial(fits_one_publish, self._tree.limits, self._namespace, parts_run, marker_bytes=marker_bytes)
         for size in (SEGMENTS_PER_TRANSACTION, *SMALLER_PARTS):
-            parts = [slice(start, start + size) for start in range(0, len(rows), size)]
-            if all(fits(names[part]) for part in parts):
-                return [json.dumps(rows[part]).encode() for part in parts]
+            row_ranges = [slice(start, start + size) for start in range(0, len(rows), size)]
+            if all(fits(stream_of_each_row[row_range]) for row_range in row_ranges):
+                return [json.dumps(rows[row_range]).encode() for row_range in row_ranges]
         raise RecordTooLarge("the metadata store's transactions are too small for one segment")
 
     async def finish(self, sink: str, lock_timeout: float | None) -> bool:
@@ -661,7 +691,7 @@ class Publisher:
         if marker is None or marker.state is State.DONE:
             return False
         parts_run = run_path(sink.path, marker.epoch, marker.run)
-        drafts = await self._read_part(parts_run, number=marker.next)
+        drafts = await self._read_part(parts_run, number=marker.next)  # the first part that is not published yet
         locked = await locks.acquire(drafts)
         async with locks.restarting():
             attached = await self._attach(tx, drafts, locked, self._runtime.wall_ms(), is_committed=True)
@@ -670,7 +700,8 @@ class Publisher:
 
         advanced = _after_part(marker, attached.spans)
         store_marker(tx, sink.path, advanced)
-        if marker.staged is not None:  # delete this part's tokens, or the garbage collector would delete its ledgers
+        if marker.staged is not None:  # the name of the run in which the ledgers were staged
+            # Delete the tokens of this part's ledgers, or the garbage collector would delete those as unpublished.
             staging_run = run_path(sink.path, marker.epoch, marker.staged)
             take_tokens(tx, staging_run, _staged_ids(drafts))
         label = self._label(attached.labels, sink, advanced)
@@ -716,7 +747,8 @@ def _found_in_stream(
 ) -> _AttachedToStream:
     """Describe the segments numbered `span`, which an earlier publish has appended to a stream with these `segments`.
 
-    The label gets no new segments. It names the last published one as the segment that the stream already has.
+    The label is for an extra receipt, and gets no new segments. It names the last published one as a segment that the
+    stream already has, which shows a restore that the earlier publish was committed.
     """
     _, last_number = span
     # A merge may have absorbed that segment since. `as_written` recovers its original metadata from the merged one.
