@@ -99,12 +99,11 @@ class NamespaceCalls(Wrapper):
     def recover_abandoned(self, name: str, *, timeout: float | None = None) -> bool:
         """Make the last acknowledged records of a dead writer visible, and return whether there were any."""
     def maintain(self, *, orphan_grace: float = GRACE_SECONDS, timeout: float | None = None) -> Maintained:
-        """Recover streams whose writer died, apply retention and compaction, and resolve interrupted segment
-        commits."""
+        """Run one round of maintenance over all streams of the namespace. Its steps are, in order:"""
     def run_maintenance(
         self, *, interval: float = 60.0, orphan_grace: float = GRACE_SECONDS, timeout: float | None = None
     ) -> None:
-        """Call `maintain` every `interval` seconds until cancelled."""
+        """Call `maintain` until cancelled, with a pause of `interval` seconds after each round."""
     def truncate(
         self, name: str, before: DLSN | str, *, delete: bool = False, force: bool = False, timeout: float | None = None
     ) -> Retained:
@@ -178,7 +177,8 @@ class NamespaceCalls(Wrapper):
         """Yield the names of the streams directly below `prefix` in ascending order; with `recursive`, of all below it.
         `timeout` applies to each item."""
     def watch(self, *, timeout: float | None = None) -> BlockingIterator[frozenset[str]]:
-        """Yield the set of top-level stream names, now and after each change. `timeout` applies to each item."""
+        """Yield the set of top-level stream names, now and after each change. Raises `Unsupported` if federated.
+        `timeout` applies to each item."""
     def watch_segments(self, name: str, *, timeout: float | None = None) -> BlockingIterator[Sequence[SegmentMetadata]]:
         """Yield a stream's segments, now and after each change. Raises `StreamNotFoundError`. `timeout` applies to each
         item."""

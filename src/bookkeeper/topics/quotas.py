@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import math
+import sys
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
@@ -90,7 +90,7 @@ def check_quota(key: QuotaKey, limit: float | None) -> None:
     if limit is None:
         return
     is_number = isinstance(limit, int | float) and not isinstance(limit, bool)
-    if not is_number or not 0 < limit < math.inf:
+    if not is_number or not 0 < limit <= sys.float_info.max:
         raise InvalidQuotaError(f"{key.kind} must be a number above 0; to lift the limit, delete the quota")
     is_byte_rate = key.kind != REQUEST_PERCENTAGE
     is_valid_byte_count = limit == int(limit) and limit <= 2**63

@@ -13,6 +13,15 @@ from tests.support.site import ADMIN_GROUPS
 NAMES = {name: getattr(bookkeeper.sync, name) for name in bookkeeper.sync.__all__}
 CLASSES = [name for name, value in NAMES.items() if inspect.isclass(value)]
 
+FOR_OTHER_PACKAGES = {
+    "BookKeeper": {"context"},
+    "Namespace": {"context"},
+    "StagedSegment": {"append_bodies", "append_large"},
+    "StreamWriter": {"core"},
+    "TopicProducer": {"refused", "stored"},
+}
+"""The members of asyncio classes that only the higher layers use, on the event loop. The manual does not show them."""
+
 
 def public(thing):
     return {name: getattr(thing, name) for name in dir(thing) if not name.startswith("_")}
@@ -28,7 +37,7 @@ def attributes(kind):
     """Return the public names of a class, with those that its own methods assign to instances."""
     sources = (inspect.getsource(base) for base in kind.__mro__ if base.__module__.startswith("bookkeeper"))
     assigned = {name for source in sources for name in re.findall(r"self\.([a-z]\w*)(?:: .*)? = ", source)}
-    return {*public(kind), *assigned} - getattr(kind, "_hidden", set())
+    return {*public(kind), *assigned}
 
 
 def waits(function):
@@ -39,8 +48,11 @@ def waits(function):
 @pytest.mark.parametrize("original", [*(getattr(bookkeeper, name) for name in CLASSES), *ADMIN_GROUPS])
 def test_blocking_class_matches_the_asyncio_class(original):
     blocking = NAMES.get(original.__name__) or getattr(bookkeeper.sync.admin, original.__name__)
-    assert attributes(blocking) == attributes(original)
+    internal = FOR_OTHER_PACKAGES.get(original.__name__, set())
+    assert attributes(blocking) == attributes(original) - internal
     for key, method in public(original).items():
+        if key in internal:
+            continue
         if inspect.isfunction(method):
             assert arguments(getattr(blocking, key)) == arguments(method), key
             assert not waits(method) or "timeout" in inspect.signature(getattr(blocking, key)).parameters, key

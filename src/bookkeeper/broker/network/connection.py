@@ -257,7 +257,9 @@ class Connection(asyncio.Protocol):
             self._blocking.cancel()
             self._blocking = None
             if self._pending:
-                self._pending[-1].response = []  # it is the newest request, because it has blocked later ones
+                poll = self._pending[-1]  # it is the newest request, because it has blocked later ones
+                poll.response = []
+                self._bytes_in_flight -= poll.size
 
     def _release(self) -> None:
         """Free all that the connection holds, after its socket has closed and its last request has ended."""

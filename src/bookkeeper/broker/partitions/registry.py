@@ -103,8 +103,9 @@ class Partitions:
         increment = 1
         if self._runtime.buggify("broker: prefetch", 0.2):  # only in simulations, so that they prefetch more often
             increment = PREFETCH_AFTER
+        before = self._cold_writes[topic.id]
         self._cold_writes[topic.id] += increment
-        if self._cold_writes[topic.id] == PREFETCH_AFTER:  # a higher count starts no second prefetch
+        if before < PREFETCH_AFTER <= before + increment:  # a higher count starts no second prefetch
             self._tasks.spawn(self._prefetch_writers(topic), name=f"prefetch {topic.name}")
 
     async def _prefetch_writers(self, topic: Topic) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
 
 from ...errors import TooManyRequestsError
 from ...runtime.waiting.backoff import Backoff
@@ -13,17 +12,16 @@ log = logging.getLogger(__name__)
 
 RETRY = Backoff(first=0.1, longest=5.0)
 PATIENCE_SECONDS = 300.0
-"""How long a reader that does not tail repeats its read."""
+"""The total of the pauses after which a reader that does not tail gives up."""
 
 
 class Outage:
     """The pauses of one reader since it last made progress."""
 
-    def __init__(self, now: Callable[[], float], *, waits_forever: bool) -> None:
-        self._now = now
+    def __init__(self, *, waits_forever: bool) -> None:
         self._waits_forever = waits_forever
         self._attempts = 0
-        self._began = 0.0
+        self._waited = 0.0
 
     def end(self) -> None:
         self._attempts = 0
@@ -31,10 +29,11 @@ class Outage:
     async def wait(self, error: TooManyRequestsError) -> None:
         """Pause before the next attempt, or raise the error if the reader has waited long enough."""
         if not self._attempts:
-            self._began = self._now()
+            self._waited = 0.0
             log.warning("the bookies are overloaded or cannot reach the bucket, so a stream's reader waits: %s", error)
-        elif self._now() - self._began >= PATIENCE_SECONDS and not self._waits_forever:
+        elif self._waited >= PATIENCE_SECONDS and not self._waits_forever:
             raise error
         pause = RETRY.pause(self._attempts)
         self._attempts += 1
+        self._waited += pause
         await asyncio.sleep(pause)

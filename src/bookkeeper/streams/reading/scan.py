@@ -90,7 +90,7 @@ class Scan:
     async def batches(self) -> AsyncGenerator[RecordBatch | LostRecords | None, None]:
         """Yield the stream's record batches in order, and a `LostRecords` for any lost records that are skipped. After
         each segment, yield None so that the caller can pause prefetching."""
-        outage = Outage(self._history.runtime.now, waits_forever=self._options.tail)
+        outage = Outage(waits_forever=self._options.tail)
         try:
             while not self.reached_until and (start := await self._next_segment()) is not None:
                 if self._options.until is not None and start.position >= self._options.until:
