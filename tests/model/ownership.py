@@ -85,7 +85,7 @@ def _start(owner_class: type[Owner], number: int, call: str):
         find_head=_stored_head,
         write_head=lambda head, old: _Access("write head", old.version, Value(head.position, head.nonce)),
     )
-    owner._restores = SimpleNamespace(awaits_import=lambda: _constant(False))
+    owner._is_restored = lambda _: _constant(False)
     owner.contest = lambda generation: _Access("contest", generation)
 
     async def run():

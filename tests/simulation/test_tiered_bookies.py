@@ -17,6 +17,7 @@ from bookkeeper.errors import UnsafeOperationError
 from bookkeeper.metadata.cluster_state.restores import Hold, RestoreRecords
 from bookkeeper.metadata.cluster_state.tier_config import Ownership
 from bookkeeper.metadata.cluster_state.tier_record import UploadState, tier_record
+from bookkeeper.metadata.stores.records.store import Table
 from bookkeeper.protocol import messages as m
 from bookkeeper.protocol.availability import decode_availability
 from bookkeeper.protocol.checked_entries import split_entries
@@ -125,6 +126,20 @@ def test_ti_5_a_damaged_block_gives_eio_and_is_reported_while_the_others_are_ser
         assert await listed(s, "b1", ledger_id) == []
 
     Tiered().play(script)
+
+
+def test_the_entries_of_a_ledger_with_corrupt_metadata_are_listed():
+    async def script(s):
+        ledger_id = await s.write()
+
+        def corrupt(tx):
+            (key,) = s.cluster.store.records(Table.LEDGERS)
+            tx.put(Table.LEDGERS, key, b"garbage")
+
+        s.cluster.store.transact(corrupt)
+        assert await listed(s, "b1", ledger_id) == list(range(100))
+
+    Tiered(tuning=KEEPING).play(script)
 
 
 def test_ti_4_a_stream_reader_waits_for_the_bucket():

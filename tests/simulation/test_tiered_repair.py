@@ -12,12 +12,15 @@ from bookkeeper.autorecovery.tiering.switching import begin_disabling
 from bookkeeper.autorecovery.unrecoverable import Unrecoverable
 from bookkeeper.bookie.file_names import TIER_BAR
 from bookkeeper.bookie.host import identity
+from bookkeeper.bookie.repair import salvage
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.doctor.inspection import inspect_cluster
 from bookkeeper.errors import IncorrectParameterError
+from bookkeeper.metadata.cluster_state.lost_entries import with_lost_entries
 from bookkeeper.metadata.cluster_state.tier_record import tier_record
 from bookkeeper.metadata.ledger_metadata import TIER_RECORD
 from bookkeeper.protocol.messages import Status
+from bookkeeper.restoring.ledgers import HeldLedgers
 from tests.support.bookie import read
 
 from .healing import until
@@ -160,6 +163,20 @@ def test_only_the_entries_of_a_damaged_block_are_given_up():
     Tiered().play(script)
 
 
+def test_an_upload_that_lacks_an_entry_which_is_no_longer_lost_still_serves_the_others():
+    async def script(s):
+        ledger_id = await s.write()
+        await s.change(ledger_id, lambda old: with_lost_entries(old, [5]))
+        await s.enable()
+        await until(lambda: not s.holders(ledger_id))
+        found = await s.do(s.driver.ledgers.read(ledger_id))
+        await s.do(salvage._revoke_loss(s.driver, "b1:3181", found, [5]))
+        assert not await s.is_tiered(ledger_id)
+        assert [await s.status("b2", read(ledger_id, each)) for each in (4, 5)] == [Status.EOK, Status.EIO]
+
+    Tiered(tuning=None).play(script)
+
+
 def test_no_loss_is_accepted_while_the_bucket_is_down():
     async def script(s):
         ledger_id = await s.evicted()
@@ -168,6 +185,21 @@ def test_no_loss_is_accepted_while_the_bucket_is_down():
         gone = [*map(s.cluster.bookie_id, s.cluster.names)]  # so that only the bucket can be an obstacle
         loss = await s.do(Unrecoverable(s.driver, s.bk, repair_of(s), gone).accept(ledger_id))
         assert any("the bucket may hold entries" in each for each in loss.obstacles)
+
+    Tiered().play(script)
+
+
+def test_rolling_forward_finds_every_entry_of_an_evicted_ledger_that_is_not_tiered():
+    """Otherwise it would take a pinned ledger for a collected one, and drop its segment."""
+
+    async def script(s):
+        ledger_id = await s.evicted()
+        s.cluster.machine("h").kill()
+        await s.retain(ledger_id, pinned=True)
+        bookies = [f"{name}:3181" for name in s.cluster.names]
+        ledger = await s.do(HeldLedgers(s.bk, bookies, [], None).get(ledger_id))
+        assert (ledger.has_all(99), await s.do(ledger.was_collected())) == (True, False)
+        assert (await s.do(ledger.read(99))).payload == CONTENTS[99]
 
     Tiered().play(script)
 

@@ -6,15 +6,16 @@ from dataclasses import replace
 import pytest
 
 from bookkeeper.autorecovery.space import Space
-from bookkeeper.autorecovery.tiering import switching
+from bookkeeper.autorecovery.tiering import switching, upload
+from bookkeeper.autorecovery.tiering.context import open_tier
 from bookkeeper.bucket import keys
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.errors import BucketUnavailable, ConfigurationError, MetadataError, UnsafeOperationError
 from bookkeeper.metadata.cluster_state.restores import Hold, RestoreRecords
 from bookkeeper.metadata.cluster_state.tier_record import is_tiered, tier_record
-from tests.simulator.world.bucket import BucketFaults, SimulatedBucket
+from tests.simulator.world.bucket import BucketFaults, SimulatedBucket, SimulatedObjects
 
-from .healing import close, closed_ledgers
+from .healing import close, closed_ledgers, healers
 from .scenario import play
 from .tiered_site import SWEEP_SECONDS, TUNING, URL, Site
 
@@ -128,6 +129,48 @@ def test_an_unreadable_ledger_neither_delays_others_nor_fills_the_bucket():
     play(scenario)
 
 
+def test_an_upload_is_not_given_to_a_later_ledger_with_the_same_id_and_end(monkeypatch):
+    """etcd records no time of creation, so only the version tells the two apart."""
+
+    async def scenario(s):
+        site = await Site.enabled(s, KEEPING_COPIES)
+        site.stop_worker()
+        (ledger,) = await closed_ledgers(s, 1)
+
+        async def upload_outdated(driver, bk):
+            stored = await driver.ledgers.read(ledger.id)
+            await driver.ledgers.write(ledger.id, stored.value, stored.version)
+            async with open_tier(driver, bk, URL) as tier:
+                return await upload.upload_ledger(tier, stored, (await tier.owner.confirm()).position, TUNING, ())
+
+        assert tier_record(await site.run(upload_outdated)) is None
+
+    monkeypatch.setattr(upload, "is_distinctive", lambda _: False)
+    play(scenario)
+
+
+def test_the_leader_is_a_process_that_reaches_the_bucket(monkeypatch):
+    get = SimulatedObjects.get
+
+    async def fail_on_the_first(self, key):
+        if self._machine == "a-worker":
+            raise BucketUnavailable("no route")
+        return await get(self, key)
+
+    async def scenario(s):
+        site = Site(s)
+        await healers(s, "a-worker")
+        await site.start_worker()
+        await site.run(switching.enable, url=URL, tuning=TUNING)
+        await asyncio.sleep(5)
+        monkeypatch.setattr(SimulatedObjects, "get", fail_on_the_first)
+        await asyncio.sleep(5)
+        before = site.bucket.objects[keys.HEAD]
+        await s.until(lambda: site.bucket.objects[keys.HEAD] != before)
+
+    play(scenario)
+
+
 def test_verifying_finds_a_corrupt_block_and_the_ledger_is_uploaded_again():
     """TI-5."""
 
@@ -231,7 +274,7 @@ async def an_older_upload_stays_while_the_newer_one_is_damaged(s):
             s.fail(AssertionError("the objects were deleted too early"))
 
     site.bucket.listeners.append(check_order)
-    await s.until(lambda: other not in site.bucket.objects)
+    await s.until(lambda: other not in site.bucket.objects, 6 * SWEEP_SECONDS)
 
 
 async def a_clone_with_other_disks_deletes_nothing_while_the_original_is_stopped(s):
@@ -356,6 +399,50 @@ def test_a_restore_imports_the_later_uploads_and_the_cluster_resumes_by_itself(k
 
     # Unlike a real snapshot, the simulated one gives each record a new time of creation.
     play(scenario, storeSystemTimeAsLedgerCreationTime=kind == "snapshot")
+
+
+def test_a_restore_imports_an_upload_that_lacks_a_part_as_damaged():
+    async def scenario(s):
+        site = await Site.enabled(s, replace(TUNING, sweep_seconds=3600))
+        backup = await site.back_up()
+        (ledger,) = await site.evicted()
+        own = site.upload_of(ledger)
+        await site.restore(backup)
+        del site.bucket.objects[own.part_key(1)]
+        await site.start_worker()
+        await site.until_status(lambda status: not status.importing)
+        assert (site.upload_of(ledger), tier_record(s.stored(ledger)).state) == (own, "damaged")
+
+    play(scenario)
+
+
+def test_a_worker_that_is_faster_than_the_news_of_a_restore_contests_nothing():
+    async def scenario(s):
+        site = await Site.enabled(s, replace(TUNING, head_seconds=60, sweep_seconds=3600))
+        snapshot = s.cluster.snapshot_metadata()
+        await site.evicted(3)
+        await site.roll_back(snapshot)
+        await site.start_worker()
+        await site.until_status(lambda status: status.ownership == "unclaimed")
+        assert not [key for key in site.bucket.objects if key.startswith("contested")]
+
+    play(scenario, storeSystemTimeAsLedgerCreationTime=True)
+
+
+def test_a_claim_refuses_to_give_up_the_upload_of_a_ledger_that_is_open_here():
+    async def scenario(s):
+        site = await Site.enabled(s, KEEPING_COPIES)
+        ledger = await s.create(await s.connect("w"))
+        await s.append(ledger, 3)
+        clone = await site.clone()
+        await close(s, ledger)
+        await site.flush()
+        site.stop_worker()
+        await asyncio.sleep(10)
+        with pytest.raises(UnsafeOperationError, match="has uploaded 1 ledgers"):
+            await clone.operate(switching.claim)
+
+    play(scenario)
 
 
 def test_a_restore_drops_the_record_of_a_ledger_that_was_swept_after_the_backup():

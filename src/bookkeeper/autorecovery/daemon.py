@@ -144,7 +144,6 @@ class AutoRecovery:
         try:
             tasks.spawn(_keep_auditing(self.auditor), name="auditor")
             tasks.spawn(self._relief.run(), name="relief")
-            tasks.spawn(self.tiering.lead(), name="tiering")
             if self._config.publishMachinesAsRacks:
                 tasks.spawn(keep_publishing_racks(self._driver, self._client), name="machines as racks")
             await leadership.lost.wait()

@@ -9,7 +9,7 @@ from dataclasses import replace
 from ..errors import DamagedObject, NoSuchLedger
 from ..metadata.api import LedgerStore
 from ..metadata.cluster_state.tier_config import StoredTierConfig
-from ..metadata.cluster_state.tier_record import UploadState, tier_record, with_tier_record
+from ..metadata.cluster_state.tier_record import UploadState, tier_record, with_damaged_upload
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..metadata.update import update_ledger
 from .keys import Upload
@@ -24,16 +24,11 @@ async def report_damage(ledgers: LedgerStore, config: StoredTierConfig, upload: 
         record = tier_record(metadata)
         return record is not None and record.token == upload.token and record.state is UploadState.STORED
 
-    def as_damaged(metadata: LedgerMetadata) -> LedgerMetadata:
-        record = tier_record(metadata)
-        assert record is not None
-        return with_tier_record(metadata, replace(record, state=UploadState.DAMAGED))
-
     with suppress(NoSuchLedger):
         current = await ledgers.read(upload.ledger_id, fresh=True)
         if relies_on_it(current.value):
             log.error("ledger %d must be uploaded again: %s", upload.ledger_id, cause)
-            await update_ledger(ledgers, upload.ledger_id, current, relies_on_it, as_damaged)
+            await update_ledger(ledgers, upload.ledger_id, current, relies_on_it, with_damaged_upload)
             await request_scan(config)
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import struct
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -19,7 +19,7 @@ import google_crc32c
 from ..errors import BucketUnavailable, CorruptMetadata, DamagedObject
 from ..metadata.cluster_state.lost_entries import lost_entries
 from ..metadata.formats import ledger as ledger_format
-from ..metadata.ledger_metadata import LedgerMetadata, same_ledger
+from ..metadata.ledger_metadata import LedgerMetadata, fixed_custom_metadata
 from .keys import Upload
 
 MAGIC = b"BKTI"
@@ -93,12 +93,19 @@ class Index:
             found.append(block)
         return found
 
-    def matches(self, metadata: LedgerMetadata) -> bool:
-        """Return whether this upload fits a ledger, and has every entry that the ledger's metadata does not call lost.
+    def has_shape_of(self, metadata: LedgerMetadata) -> bool:
+        """Return whether this upload has a ledger's id, digest and end.
 
-        The creation time is ignored, because it can change when metadata moves to another store.
+        Nothing else is compared: custom keys are added and removed, and a move to another store changes `ctime`.
         """
-        if not same_ledger(self.metadata, replace(metadata, ctime=self.metadata.ctime)):
+        own = self.metadata
+        has_digest = (own.digest_type, own.password) == (metadata.digest_type, metadata.password)
+        has_end = not metadata.closed or (own.last_entry_id, own.length) == (metadata.last_entry_id, metadata.length)
+        return own.ledger_id == metadata.ledger_id and has_digest and has_end
+
+    def matches(self, metadata: LedgerMetadata) -> bool:
+        """Return whether this upload fits a ledger, and has every entry that the ledger does not call lost."""
+        if not self.has_shape_of(metadata):
             return False
         omitted = lost_entries(self.metadata)
         lost = lost_entries(metadata)
@@ -109,7 +116,11 @@ class Index:
 
     def is_upload_of(self, metadata: LedgerMetadata) -> bool:
         """Like `matches`, for a ledger whose tier record does not name this upload. Its id may have been reused."""
-        return metadata.ctime == self.metadata.ctime and self.matches(metadata)
+        own = self.metadata
+        own_custom, custom = fixed_custom_metadata(own), fixed_custom_metadata(metadata)
+        has_custom = all(own_custom[key] == custom[key] for key in own_custom.keys() & custom.keys())
+        has_origin = (own.ctime, own.quorums) == (metadata.ctime, metadata.quorums)
+        return has_origin and has_custom and self.matches(metadata)
 
     def part_sizes(self) -> dict[str, int]:
         """Return the size of each part by key."""

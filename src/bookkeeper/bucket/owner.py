@@ -32,6 +32,8 @@ MAX_STEPS = 60
 """The bound on the steps of one call. It needs three to six, and more while other processes write too."""
 ROLL_CALL_SECONDS = 10.0
 POLL_SECONDS = 0.1
+RESTORE_PERIODS = 0.25
+"""For how many periods of `head` an owner that finds an unknown value waits for news of a restore."""
 
 CONTESTED_DATA = b"Two clusters have used this bucket. Nothing is deleted until one runs `bookkeeper tier claim`.\n"
 
@@ -187,7 +189,7 @@ class Owner:
         if head.nonce == old.nonce or is_claiming:
             return False
 
-        ownership = await self._ownership_after_loss(old, head)
+        ownership = await self._ownership_after_loss(config, head)
         if ownership is old.ownership:
             return False
         if await self._config.swap(config, replace(old, ownership=ownership)):
@@ -196,15 +198,27 @@ class Owner:
                 await self.contest(head.position.generation)
         return True
 
-    async def _ownership_after_loss(self, config: TierConfig, head: Head) -> Ownership:
+    async def _ownership_after_loss(self, stored: Versioned[TierConfig], head: Head) -> Ownership:
         """Decide what it means that `head` has a value which this cluster does not know."""
+        config = stored.value
         if config.ownership in (Ownership.UNCLAIMED, Ownership.TAKEN_OVER):
             return config.ownership
-        if await self._restores.awaits_import():  # the store has gone back, and not `head` ahead
+        if await self._is_restored(stored):  # the store has gone back, and not `head` ahead
             return Ownership.UNCLAIMED
         if head.position.generation > config.position.generation:
             return Ownership.TAKEN_OVER
         return Ownership.LOST
+
+    async def _is_restored(self, config: Versioned[TierConfig]) -> bool:
+        """Return whether the store was restored. If its own tools did that, bookies need some time to notice it."""
+        deadline = self._runtime.now() + RESTORE_PERIODS * config.value.tuning.head_seconds
+        while not await self._restores.awaits_import():
+            has_lost_before = config.value.ownership is Ownership.LOST
+            is_outdated = (await self._read_config()).version != config.version
+            if has_lost_before or is_outdated or self._runtime.now() > deadline:
+                return False
+            await asyncio.sleep(POLL_SECONDS)
+        return True
 
     async def contest(self, generation: int) -> None:
         """Record in the bucket that this cluster has lost a generation's `head`, which stops the winner's deletions."""

@@ -3,6 +3,8 @@
 Every bookie is asked, since any may have joined an ensemble after the backup. A ledger ends before the first
 unconfirmed entry that none of them holds. That includes every acknowledged entry of which one replica is left.
 
+Every bookie serves a ledger that has a tier record, whatever its local copies. So all of them count as holding it.
+
 A ledger that was imported from the bucket has metadata, so that bookies can serve it. Until a stream adopts it, it
 counts as a ledger without metadata all the same, because nothing but this procedure knows whether it is needed.
 """
@@ -31,6 +33,7 @@ from ..errors import (
     VersionConflict,
 )
 from ..metadata.api import Versioned
+from ..metadata.cluster_state.lost_entries import lost_entries
 from ..metadata.cluster_state.tier_record import tier_record, with_tier_record
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..metadata.update import remove_ledger, update_ledger
@@ -145,6 +148,7 @@ class HeldLedger:
         is_unclaimed = stored is not None and _is_unclaimed(stored.value)
         self.stored = None if is_unclaimed else stored
         self._imported = stored if is_unclaimed else None
+        self._uploaded = stored.value if stored is not None and tier_record(stored.value) is not None else None
         self.held: dict[BookieId, int] = {}
         self.entries = 0
         """The entries that any bookie holds, as bits."""
@@ -161,6 +165,10 @@ class HeldLedger:
             self._digests = [digest_for(stored.value.digest_type, stored.value.password or b"")]
 
     async def locate(self) -> None:
+        if self._uploaded is not None:
+            self.entries = _entries_not_lost(self._uploaded)
+            self.held = dict.fromkeys(self._source.bookies, self.entries) if self.entries else {}
+            return
         await self._list()
         if self.held and self.stored is not None and not self.closed:  # bookies fence only those without metadata
             await concurrently(self._fence(each, self.stored.value.password or b"") for each in self.held)
@@ -204,6 +212,8 @@ class HeldLedger:
         """Return whether the entries up to `last` can be read. For a closed ledger, all must be on its own bookies."""
         if self.stored is None or not self.closed:
             return lowest(~self.entries) > last
+        if self._uploaded is not None:
+            return lowest(~self.entries) > self._uploaded.last_entry_id
         return lowest(~named_replicas(self.held, self.stored.value)[0]) > self.stored.value.last_entry_id
 
     async def was_collected(self) -> bool:
@@ -361,6 +371,13 @@ class HeldLedger:
 
         await gather_bounded(write, range(self._confirmed + 1, metadata.last_entry_id + 1), WRITTEN_AT_ONCE)
         return failed
+
+
+def _entries_not_lost(closed: LedgerMetadata) -> int:
+    """Return a ledger's entries as bits, without those whose loss an operator has accepted."""
+    entries = (1 << closed.last_entry_id + 1) - 1
+    lost = lost_entries(closed)
+    return entries if lost is None else entries & ~as_bits(lost)
 
 
 def _is_unclaimed(metadata: LedgerMetadata) -> bool:

@@ -59,6 +59,13 @@ def test_only_a_ledger_with_a_record_may_have_another_creation_time():
     assert (INDEX.matches(moved), INDEX.is_upload_of(moved), INDEX.is_upload_of(LEDGER)) == (True, False, True)
 
 
+def test_an_upload_still_fits_after_a_custom_key_was_added_or_removed():
+    index = replace(INDEX, metadata=replace(LEDGER, custom_metadata={"kept": b"1", "removed": b"1"}))
+    assert index.is_upload_of(replace(LEDGER, custom_metadata={"kept": b"1", "added": b"1"}))
+    assert not index.is_upload_of(replace(LEDGER, custom_metadata={"kept": b"2"}))
+    assert not index.has_shape_of(replace(LEDGER, length=101))
+
+
 def test_keys_sort_by_ledger_id_and_position():
     uploads = [keys.new_upload(*each, random.Random(1)) for each in [(9, Position(1, 15)), (9, Position(1, 16))]]
     uploads += [keys.new_upload(9, Position(2, 0), random.Random(1)), UPLOAD._replace(ledger_id=10)]

@@ -3,10 +3,12 @@
 Bookies may have evicted those ledgers, so the bucket can hold their only copy:
 
 - A ledger that the store has gets the newest complete upload that matches it. That also closes an open one.
+- Without a complete upload, it gets a damaged one, whose intact blocks may be all that is left.
 - A ledger that the store lacks is created if it was uploaded after the backup began. Any other was deleted before.
 - A ledger whose upload is gone loses its tier record, because it was deleted and swept after the backup.
 
-Every step may be repeated. The uploads of a cluster that a claim has overruled are ignored.
+Every step may be repeated. The uploads of a cluster that a claim has overruled are ignored, unless the claim may have
+taken them over.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from ...bucket.index import Index
 from ...errors import DamagedObject, LedgerExists, NoSuchLedger
 from ...metadata.cluster_state.roll_forward import FOUND
 from ...metadata.cluster_state.tier_config import Ownership, Position, TierConfig
-from ...metadata.cluster_state.tier_record import TierRecord, tier_record, with_tier_record
+from ...metadata.cluster_state.tier_record import TierRecord, UploadState, is_distinctive, tier_record, with_tier_record
 from ...metadata.ledger_metadata import LOST_ENTRIES, STREAM_MARK, LedgerMetadata
 from ...metadata.update import update_ledger
 from ...runtime.concurrency import gather_bounded
@@ -38,7 +40,7 @@ REQUESTS_AT_ONCE = 16
 
 @dataclass(frozen=True, slots=True)
 class _Found:
-    """A complete upload, and the tier record that names it."""
+    """An upload, and the tier record that names it."""
 
     index: Index
     record: TierRecord
@@ -60,7 +62,7 @@ async def import_after_restore(tier: TierContext) -> None:
 
     def as_imported(old: TierConfig) -> TierConfig:
         new = replace(old, importing=False, imported_hold_ms=hold_ms, scans=old.scans + 1)
-        if head.is_written_by(old) or old.ownership is Ownership.TAKEN_OVER:
+        if head.is_written_by(old):
             return new
         return replace(new, ownership=Ownership.UNCLAIMED, position=head.position)
 
@@ -74,16 +76,29 @@ async def import_after_restore(tier: TierContext) -> None:
 async def import_for_claim(tier: TierContext, head: Head, shared: Position) -> int:
     """Take over the uploads of this cluster's closed ledgers that another cluster has made after the position `shared`.
 
-    Returns the number of ledgers that only the other cluster has, whose uploads a claim gives up.
+    Returns the number of other ledgers that it has uploaded since, which a claim gives up.
     """
     importer = _Importer(tier, head, shared, will_roll_forward=False)
+    placement = tier.client.context.placement
+    running = {*placement.writable, *placement.read_only}
+
+    def is_common(ledger: LedgerMetadata | None) -> bool:
+        """Return whether both clusters have this ledger. Each may have written other entries under the same id."""
+        if ledger is None or not ledger.closed:
+            return False
+        return is_distinctive(ledger) or running.isdisjoint(bookies_of(ledger))
+
+    async def is_given_up(pair: Pair) -> bool:
+        was_adopted = is_common(pair.metadata) and await importer.adopt_newest(pair)
+        later = {upload.token for upload in importer.later_uploads(pair.objects)}
+        record = None if pair.metadata is None else tier_record(pair.metadata)
+        is_in_use = record is not None and record.token in later
+        return bool(later) and not was_adopted and not is_in_use
+
     foreign = 0
     async with aclosing(pairs(tier.driver.ledgers, tier.bucket)) as pages:
         async for page in pages:
-            own = [pair for pair in page if pair.metadata is not None and pair.metadata.closed]
-            await gather_bounded(importer.adopt_newest, own, REQUESTS_AT_ONCE)
-            others = (pair.objects for pair in page if pair.metadata is None)
-            foreign += sum(bool(importer.later_uploads(objects)) for objects in others)
+            foreign += sum(await gather_bounded(is_given_up, page, REQUESTS_AT_ONCE))
     return foreign
 
 
@@ -122,15 +137,19 @@ class _Importer:
             await self._tier.driver.underreplication.mark(record.ledger, sorted(bookies_of(current.value)))
 
     async def adopt_newest(self, pair: Pair) -> bool:
-        """Give a ledger the newest complete upload that is newer than its own. Return whether there was one."""
+        """Give a ledger the best upload that is newer than its own. Return whether there was one."""
         before = pair.metadata
         assert before is not None
         old = tier_record(before)
-        candidates = self._usable_uploads(pair.objects)
-        if old is not None and (own := keys.Upload(old.ledger, old.token)).index_key in pair.objects.sizes:
+        may_take_overruled = before.closed and is_distinctive(before)
+        candidates = _indexed_uploads(pair.objects) if may_take_overruled else self._usable_uploads(pair.objects)
+        own = None if old is None else keys.Upload(old.ledger, old.token)
+        if own is not None and own.index_key not in pair.objects.sizes:
+            own = None
+        if own is not None:
             candidates = [upload for upload in candidates if upload.position > own.position]
-        found = await self._newest_complete(pair.objects, candidates, before)
-        if found is None:
+        found = await self._best_upload(pair.objects, candidates, before)
+        if found is None or (own is not None and found.record.state is UploadState.DAMAGED):
             return False
         index = found.index
         record = replace(found.record, unclaimed=old.unclaimed if old else None)
@@ -157,7 +176,7 @@ class _Importer:
         """Create those of these ledgers that were uploaded after the backup began."""
 
         async def find(objects: LedgerObjects) -> _Found | None:
-            return await self._newest_complete(objects, self.later_uploads(objects), None)
+            return await self._best_upload(objects, self.later_uploads(objects), None)
 
         ledgers = [found for found in await gather_bounded(find, page, REQUESTS_AT_ONCE) if found is not None]
         if not ledgers:
@@ -181,25 +200,31 @@ class _Importer:
 
     def _usable_uploads(self, objects: LedgerObjects) -> list[keys.Upload]:
         """Return the uploads that have an index and were not overruled, oldest first."""
-        indexed = (upload for upload in objects.uploads() if upload.index_key in objects.sizes)
-        return [upload for upload in indexed if not self._head.has_abandoned(upload.position)]
+        return [upload for upload in _indexed_uploads(objects) if not self._head.has_abandoned(upload.position)]
 
-    async def _newest_complete(
+    async def _best_upload(
         self, objects: LedgerObjects, uploads: Sequence[keys.Upload], ledger: LedgerMetadata | None
     ) -> _Found | None:
-        """Return the newest of these uploads that is complete, and is of this ledger if one is given."""
+        """Return the newest complete upload, or else the newest damaged one. If a ledger is given, it must match."""
+        damaged = None
         for upload in reversed(uploads):
             try:
                 index = await self._tier.bucket.read_index(upload)
             except DamagedObject as error:
                 log.warning("ignoring an upload: %s", error)
                 continue
-            if index.is_complete(objects.sizes) and (
-                ledger is None or index.is_upload_of(_with_losses_of(index, ledger))
-            ):
-                size = objects.sizes[upload.index_key] + sum(index.part_sizes().values())
-                return _Found(index, TierRecord(upload.ledger_id, upload.token, size, self._tier.runtime.wall_ms()))
-        return None
+            if ledger is not None and not index.is_upload_of(_with_losses_of(index, ledger)):
+                continue
+            size = objects.sizes[upload.index_key] + sum(index.part_sizes().values())
+            record = TierRecord(upload.ledger_id, upload.token, size, self._tier.runtime.wall_ms())
+            if index.is_complete(objects.sizes):
+                return _Found(index, record)
+            damaged = damaged or _Found(index, replace(record, state=UploadState.DAMAGED))
+        return damaged
+
+
+def _indexed_uploads(objects: LedgerObjects) -> list[keys.Upload]:
+    return [upload for upload in objects.uploads() if upload.index_key in objects.sizes]
 
 
 def _stored_form(index: Index) -> LedgerMetadata:

@@ -1,6 +1,6 @@
 """The work on the bucket that one process does for the cluster: `head`, imports, sweeps and the end of disabling.
 
-The auditor's process is the leader. Nothing depends on there being only one, so a former leader does no harm.
+The leader is the first worker by name that can use the bucket. Nothing depends on there being only one.
 """
 
 from __future__ import annotations

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from contextlib import aclosing, suppress
-from typing import Any
 
 from ...client.client import BookKeeper
 from ...errors import BookKeeperError, ConfigurationError, MetadataError, text_of
@@ -25,28 +24,16 @@ RETRY_SECONDS = 5.0
 
 
 class Tiering:
-    """The tiering worker of one process, and its leader while that process is the auditor. `own` names the process."""
+    """The tiering worker of one process, and the leader while that worker is the first. `own` names the process."""
 
     def __init__(self, driver: MetadataDriver, client: BookKeeper, own: str) -> None:
         self._driver = driver
         self._client = client
         self._own = own
-        self._is_elected = False
-        self._election_changed = asyncio.Event()
         self._leader: Leader | None = None
         self._tuning = Tuning()
         self._round_is_due = asyncio.Event()
         self._report_is_due = asyncio.Event()
-
-    async def lead(self) -> None:
-        """Let `run` also do the leader's work, until this call is cancelled."""
-        self._is_elected = True
-        self._election_changed.set()
-        try:
-            await asyncio.Event().wait()
-        finally:
-            self._is_elected = False
-            self._election_changed.set()
 
     async def run(self) -> None:
         """Work on the cluster's bucket whenever it has one, until cancelled."""
@@ -91,7 +78,8 @@ class Tiering:
                 def report() -> WorkerReport:
                     return worker.report(self._leader.error if self._leader else "")
 
-                await first_completed([self._work(worker), self._lead_while_elected(tier), self._publish(report)])
+                duties = [self._work(worker), self._lead_while_first(tier, worker), self._publish(report)]
+                await first_completed(duties)
         except ConfigurationError as error:
             if config.state is not TierState.DISABLED:
                 log.error("this process cannot use the bucket: %s", text_of(error))
@@ -110,14 +98,22 @@ class Tiering:
             self._report_is_due.set()
             await _wait(self._round_is_due, pause)
 
-    async def _lead_while_elected(self, tier: TierContext) -> None:
+    async def _lead_while_first(self, tier: TierContext, worker: Worker) -> None:
         while True:
-            self._election_changed.clear()
-            self._leader = Leader(tier) if self._is_elected else None
-            waits: list[Coroutine[Any, Any, object]] = [self._election_changed.wait()]
-            if self._leader is not None:
-                waits.append(self._leader.run())
-            await first_completed(waits)
+            await self._await_rank(worker, is_first=True)
+            self._leader = Leader(tier)
+            try:
+                await first_completed([self._leader.run(), self._await_rank(worker, is_first=False)])
+            finally:
+                self._leader = None
+
+    async def _await_rank(self, worker: Worker, *, is_first: bool) -> None:
+        while True:
+            with suppress(MetadataError):
+                first, *_ = await worker.able_workers()
+                if (first == self._own) == is_first:
+                    return
+            await asyncio.sleep(self._tuning.round_seconds)
 
     async def _publish(self, report: Callable[[], WorkerReport]) -> None:
         reports = worker_reports(self._driver.tree, await cluster_directory(self._driver))

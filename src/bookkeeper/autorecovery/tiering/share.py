@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from ...errors import CorruptMetadata, NoSuchLedger
-from ...metadata.api import LedgerStore
+from ...metadata.api import LedgerStore, Versioned
 from ...metadata.cluster_state.tier_record import UploadState, needs_upload, tier_record
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...runtime import Runtime
@@ -96,18 +96,18 @@ class Share:
         unknown = listed.difference(self.uploaded, self.waiting, self._ineligible)
         await gather_bounded(self.read, sorted(unknown), AT_ONCE)
 
-    async def read(self, ledger_id: int, *, fresh: bool = False) -> LedgerMetadata | None:
+    async def read(self, ledger_id: int, *, fresh: bool = False) -> Versioned[LedgerMetadata] | None:
         """Read and note a ledger's metadata. Return None if it is deleted or corrupt."""
         try:
-            metadata = (await self._ledgers.read(ledger_id, fresh=fresh)).value
+            stored = await self._ledgers.read(ledger_id, fresh=fresh)
         except NoSuchLedger:
             self._forget(ledger_id)
             return None
         except CorruptMetadata as error:
             self.note(ledger_id, error)
             return None
-        self.note(ledger_id, metadata)
-        return metadata
+        self.note(ledger_id, stored.value)
+        return stored
 
     def note(self, ledger_id: int, metadata: LedgerMetadata | CorruptMetadata) -> None:
         """File a ledger under the state that its metadata shows. An open ledger is filed nowhere."""

@@ -197,8 +197,8 @@ async def _check_overruling(tier: TierContext, config: TierConfig, stored: Store
     foreign = await import_for_claim(tier, head, config.position)
     if foreign and not force:
         raise UnsafeOperationError(
-            f"{config.url} has {foreign:,} ledgers of another cluster that this one lacks, and a claim deletes them "
-            "within two days; use --force if nobody needs them"
+            f"another cluster has uploaded {foreign:,} ledgers to {config.url} that this one lacks, or may have with "
+            "other entries, and a claim deletes them within two days; use --force if nobody needs them"
         )
 
 

@@ -11,8 +11,9 @@ once a ledger has an intact upload, no earlier attempt can succeed, and the swee
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Collection
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import replace
+from functools import partial
 from itertools import takewhile
 from typing import NamedTuple
 
@@ -22,11 +23,13 @@ from ...bucket.index import INLINE, Block, Index, checksum, compress_block, enco
 from ...bucket.keys import Upload, new_upload
 from ...client.context import ClientContext
 from ...client.reads.replicas import Replicas
-from ...errors import BucketUnavailable, NotBucketOwner
+from ...errors import BucketUnavailable, NotBucketOwner, VersionConflict
+from ...metadata.api import Versioned
 from ...metadata.cluster_state.tier_config import Position, TierState, Tuning
 from ...metadata.cluster_state.tier_record import (
     LocalRetention,
     TierRecord,
+    is_distinctive,
     needs_upload,
     tier_record,
     with_local_retention,
@@ -57,13 +60,18 @@ class Run(NamedTuple):
 
 
 async def upload_ledger(
-    tier: TierContext, metadata: LedgerMetadata, position: Position, tuning: Tuning, avoided: Collection[BookieId]
+    tier: TierContext,
+    stored: Versioned[LedgerMetadata],
+    position: Position,
+    tuning: Tuning,
+    avoided: Collection[BookieId],
 ) -> LedgerMetadata:
     """Upload a ledger, and return its current metadata. That lacks the record if the ledger has changed meanwhile.
 
-    `metadata` must have been read after `position` was confirmed. `avoided` are the bookies to read from last.
+    `stored` must have been read after `position` was confirmed. `avoided` are the bookies to read from last.
     Raises `ReadError`, `BucketError`, `MetadataError`.
     """
+    metadata = stored.value
     assert needs_upload(metadata)
     upload = new_upload(metadata.ledger_id, position, tier.runtime.random("upload tokens"))
     writer = _ObjectWriter(tier.bucket, upload, tuning.part_bytes)
@@ -76,23 +84,30 @@ async def upload_ledger(
     if index.part_sizes() and not index.is_complete((await tier.bucket.objects_of(upload.ledger_id)).sizes):
         raise BucketUnavailable(f"{tier.bucket.url} does not list the objects of {upload.index_key}")
     record = TierRecord(upload.ledger_id, upload.token, writer.size, tier.runtime.wall_ms())
-    return await _store_record(tier, metadata, index, record)
+    return await _store_record(tier, stored, index, record)
 
 
-async def _store_record(tier: TierContext, before: LedgerMetadata, index: Index, record: TierRecord) -> LedgerMetadata:
+async def _store_record(
+    tier: TierContext, before: Versioned[LedgerMetadata], index: Index, record: TierRecord
+) -> LedgerMetadata:
     config = await tier.read_config()
     if not config.is_active or config.position.generation != index.upload.position.generation:
         raise NotBucketOwner("the bucket's configuration has changed during an upload")
 
-    replaced = tier_record(before)
+    replaced = tier_record(before.value)
     record = replace(record, unclaimed=replaced.unclaimed if replaced else None)
 
     def is_unchanged(metadata: LedgerMetadata) -> bool:
         return metadata.closed and index.is_upload_of(metadata) and tier_record(metadata) == replaced
 
     ledgers = tier.driver.ledgers
-    current = await ledgers.read(record.ledger, fresh=True)
-    stored = await update_ledger(ledgers, record.ledger, current, is_unchanged, lambda m: with_tier_record(m, record))
+    stored = await ledgers.read(record.ledger, fresh=True)
+    if is_distinctive(before.value):
+        with_record = partial(with_tier_record, record=record)
+        stored = await update_ledger(ledgers, record.ledger, stored, is_unchanged, with_record)
+    elif stored == before:  # only the version tells this ledger from a later one with the same id
+        with suppress(VersionConflict):
+            stored = await ledgers.write(record.ledger, with_tier_record(before.value, record), before.version)
     if (await tier.read_config()).state is not TierState.ENABLED:  # the ledger's worker may have passed it already
         await request_scan(tier.config)
     return stored.value

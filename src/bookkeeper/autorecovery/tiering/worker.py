@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack
 from functools import partial
 from typing import NamedTuple
 
+from ...bucket import keys
 from ...bucket.probes import check_reading, check_writing
 from ...errors import (
     BKError,
@@ -70,6 +71,7 @@ class Worker:
         self._large_uploads = asyncio.Semaphore(LARGE_UPLOADS_AT_ONCE)
         self._error = ""
         self._probed = 0
+        self._access_check_due = float("-inf")
 
     def report(self, leader_error: str) -> WorkerReport:
         uploaded, waiting = self._share.uploaded.values(), self._share.waiting.values()
@@ -98,6 +100,7 @@ class Worker:
             await self._probe(config)
             return least_pause
 
+        await self._check_access(config)
         began = self._tier.runtime.now()
         await self._search(config)
         search_seconds = self._tier.runtime.now() - began
@@ -105,9 +108,8 @@ class Worker:
         if await self._tier.restores.awaits_import():  # the import may still replace tier records
             return least_pause
         if config.state is not TierState.ENABLED:
-            self._error = ""
             await self._recall(config)
-        elif config.is_active and await self._upload_due(config):
+        elif config.is_active and not self._error and await self._upload_due(config):
             return 0.0
         return min(max(least_pause, SEARCH_PAUSE_FACTOR * search_seconds), LONGEST_PAUSE_ROUNDS * least_pause)
 
@@ -121,11 +123,37 @@ class Worker:
                 self._error = text_of(error)
             self._probed = config.roll_call
 
-    async def _search(self, config: TierConfig) -> None:
-        """Bring the share up to date. Workers that cannot use the bucket get none, unless that leaves no worker."""
+    async def _check_access(self, config: TierConfig) -> None:
+        """Find out whether this process can use the bucket, so that it is given no work that it cannot do."""
+        tier = self._tier
+        if config.state is not TierState.ENABLED:
+            self._error = ""
+            return
+        if not self._error and tier.runtime.now() < self._access_check_due:
+            return
+        try:
+            await tier.bucket.exists(keys.HEAD)
+            if self._error and config.is_active:  # it may have been a write that failed
+                await check_writing(tier.bucket, tier.runtime.uuid())
+            self._error = ""
+        except BucketError as error:
+            self._note_error(error)
+        self._access_check_due = tier.runtime.now() + config.tuning.head_seconds
+
+    def _note_error(self, error: BucketError) -> None:
+        if not self._error:
+            log.warning("uploads wait, and will be retried: %s", text_of(error))
+        self._error = text_of(error)
+
+    async def able_workers(self) -> list[str]:
+        """Return the workers that can use the bucket, or all if none can, sorted by name."""
         reports = await self._tier.worker_reports.read()
         errors = {name: report.error for name, report in reports.items()} | {self._own: self._error}
-        workers = sorted(name for name, error in errors.items() if not error) or sorted(errors)
+        return sorted(name for name, error in errors.items() if not error) or sorted(errors)
+
+    async def _search(self, config: TierConfig) -> None:
+        """Bring the share up to date."""
+        workers = await self.able_workers()
         view = _View(tuple(workers), config.state, config.scans, config.position.generation)
         if view != self._view:
             await self._share.scan(own_slots(self._own, workers))
@@ -149,12 +177,9 @@ class Worker:
         due = [ledger_id for ledger_id, each in waiting.items() if each.retry_at <= now()]
         due.sort(key=lambda ledger_id: (waiting[ledger_id].failures, not waiting[ledger_id].is_damaged, ledger_id))
         deadline = now() + UPLOAD_SECONDS
+        if not due:
+            return False
         try:
-            if self._error:
-                await check_writing(tier.bucket, tier.runtime.uuid())
-                self._error = ""
-            if not due:
-                return False
             # After the search, so that a ledger which is newer than a backup also has a higher position.
             head = await tier.owner.confirm()
             placement = tier.client.context.placement
@@ -164,9 +189,7 @@ class Worker:
         except NotBucketOwner:  # the leader reports it
             return False
         except BucketError as error:
-            if not self._error:
-                log.warning("uploads wait, and will be retried: %s", text_of(error))
-            self._error = text_of(error)
+            self._note_error(error)
             return False
         return now() > deadline
 
@@ -181,14 +204,15 @@ class Worker:
                 await held.enter_async_context(self._large_uploads)
             if tier.runtime.now() > deadline:
                 return
-            metadata = await self._share.read(ledger_id, fresh=True)
-            if metadata is None or not needs_upload(metadata):
+            stored = await self._share.read(ledger_id, fresh=True)
+            if stored is None or not needs_upload(stored.value):
                 return
+            metadata = stored.value
             try:
                 if waiting.unreadable_entry is not None:
                     await probe_entry(tier.client.context, metadata, waiting.unreadable_entry)
                 avoided = bookies_of(metadata).difference(running)
-                self._share.note(ledger_id, await upload_ledger(tier, metadata, position, config.tuning, avoided))
+                self._share.note(ledger_id, await upload_ledger(tier, stored, position, config.tuning, avoided))
             except NoSuchLedger:
                 pass
             except BucketError:

@@ -22,6 +22,7 @@ from typing import NamedTuple
 from ...errors import CorruptMetadata, CorruptStorageError, NoLedgerError, NoSuchLedger
 from ...metadata.api import MetadataDriver, Versioned
 from ...metadata.cluster_state.lost_entries import lost_entries, with_lost_entries
+from ...metadata.cluster_state.tier_record import with_damaged_upload
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...metadata.update import update_ledger
 from ...runtime import Runtime, Workers
@@ -290,13 +291,14 @@ def _indexed(index: LocationIndex | None, record: LogRecord) -> bool | None:
 async def _revoke_loss(
     driver: MetadataDriver, bookie_id: BookieId, found: Versioned[LedgerMetadata], held: Sequence[int]
 ) -> None:
-    """Let repair replicate the entries that had been given up, and are held again."""
+    """Let repair replicate the entries that had been given up, and are held again. An upload may lack them."""
 
     def outdated(record: LedgerMetadata) -> bool:
         return any(holds(held, each) for each in lost_entries(record) or ())
 
     def revoked(record: LedgerMetadata) -> LedgerMetadata:
-        return with_lost_entries(record, (each for each in lost_entries(record) or () if not holds(held, each)))
+        still_lost = (each for each in lost_entries(record) or () if not holds(held, each))
+        return with_damaged_upload(with_lost_entries(record, still_lost))
 
     if outdated(found.value):
         ledger_id, bookies = found.value.ledger_id, sorted({bookie_id}.union(*found.value.ensembles.values()))

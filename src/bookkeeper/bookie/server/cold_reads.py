@@ -180,7 +180,13 @@ class ColdReads:
         ledger = group.ledger
         entry_id = None if ledger is None or is_list else ledger.entry_for(_first_id(request))
         if entry_id is None and not group.is_fresh:
-            await self._refresh(group)
+            try:
+                await self._refresh(group)
+            except CorruptMetadata:
+                if not is_list:
+                    raise
+                self._read_locally(connection, _calls(request)[0])  # the repair of the metadata needs this list
+                return None
             return job
         if is_list:
             assert isinstance(request, Call)

@@ -166,7 +166,7 @@ class Downloads:
     async def _download_index(self, source: _Source, ledger: Uploaded) -> None:
         index = await self._link.bucket().read_index(source.upload)
         self._stats.downloaded_bytes += len(index.inline)
-        if not index.matches(ledger.metadata):
+        if not index.has_shape_of(ledger.metadata):  # one that lacks some entries still serves the others
             raise DamagedObject(f"{source.upload.index_key} does not match the ledger's metadata")
         added = len(index.inline) + BLOCK_ROW_BYTES * len(index.blocks)
         if self._sources.get(source.upload) is source:

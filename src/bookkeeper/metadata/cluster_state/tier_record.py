@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 
 from ...record_format import RecordFormat, Style
-from ..ledger_metadata import LOCAL_RETENTION, TIER_RECORD, LedgerMetadata
+from ..ledger_metadata import LOCAL_RETENTION, STREAM_MARK, TIER_RECORD, LedgerMetadata
 
 TOKEN = re.compile(r"([0-9a-f]{8})-([0-9a-f]{12})-[0-9a-f]{16}")
 """The name of one attempt to upload a ledger: the generation and sequence number of `head`, and a random number."""
@@ -80,6 +80,11 @@ def needs_upload(metadata: LedgerMetadata) -> bool:
     return can_be_uploaded(metadata) and (record is None or record.state is not UploadState.STORED)
 
 
+def is_distinctive(metadata: LedgerMetadata) -> bool:
+    """Return whether the metadata tells a ledger from any other with its id. etcd records no time of creation."""
+    return metadata.ctime >= 0 or STREAM_MARK in metadata.custom_metadata
+
+
 def tier_record(metadata: LedgerMetadata) -> TierRecord | None:
     """Return a ledger's tier record, or None if it has no valid one."""
     data = metadata.custom_metadata.get(TIER_RECORD)
@@ -95,6 +100,14 @@ def with_tier_record(metadata: LedgerMetadata, record: TierRecord | None) -> Led
     """Return a copy of the metadata with this tier record, or without any."""
     assert record is None or (record.ledger == metadata.ledger_id and can_be_uploaded(metadata))
     return _with_value(metadata, TIER_RECORD, None if record is None else _RECORD.encode(record))
+
+
+def with_damaged_upload(metadata: LedgerMetadata) -> LedgerMetadata:
+    """Return the metadata of a ledger that no longer relies on its upload, if it did."""
+    record = tier_record(metadata)
+    if record is None or record.state is not UploadState.STORED:
+        return metadata
+    return with_tier_record(metadata, replace(record, state=UploadState.DAMAGED))
 
 
 def local_retention(metadata: LedgerMetadata) -> LocalRetention:

@@ -125,6 +125,8 @@ class Maintenance(Management):
         Several processes may run this: one is elected, and another takes over if it fails.
         """
         _check_grace(orphan_grace)
+        if not interval > 0:
+            raise IncorrectParameterError(f"interval must be more than 0 seconds, not {interval}")
         # `lead` waits for the namespace's maintenance lock, and runs the rounds for as long as it holds that.
         await lead(self.context, partial(self.maintain, orphan_grace=orphan_grace), interval)
 

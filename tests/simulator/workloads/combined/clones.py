@@ -54,8 +54,7 @@ class Clone:
 
     async def _lead(self) -> None:
         async with self.cluster.client(self.cluster.client_runtime(WORKER)) as bk:
-            tiering = Tiering(self.cluster.driver(WORKER), bk, WORKER)
-            await asyncio.gather(tiering.run(), tiering.lead())
+            await Tiering(self.cluster.driver(WORKER), bk, WORKER).run()
 
     async def operate(self, work: Callable[[MetadataDriver, BookKeeper], Awaitable[T]]) -> T:
         async def run() -> T:
