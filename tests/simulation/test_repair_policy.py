@@ -77,7 +77,7 @@ async def ledger_with_gap(s, op, ensemble=3):
     ("ensemble", "closed", "lists"), [(3, True, True), (3, False, True), (4, False, True), (3, True, False)]
 )
 def test_gaps_are_filled_in_place(ensemble, closed, lists, monkeypatch):
-    async def unsupported(*_):
+    async def unsupported(*_, **__):
         return None
 
     async def scenario(s):

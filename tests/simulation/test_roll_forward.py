@@ -231,8 +231,13 @@ async def test_streams_that_shared_a_name_stay_apart_through_interruptions(site,
     assert found == {"a": "b12", "b": "a12", "recreated": "12"} | aside
 
 
+@pytest.mark.parametrize("may_lack_receipts", [False, True])
 @simulated
-async def test_new_grown_and_recreated_topics_come_back_and_new_ones_stay_closed(site):
+async def test_new_grown_and_recreated_topics_come_back_and_new_ones_stay_closed_if_acls_may_be_missing(
+    site, monkeypatch, may_lack_receipts
+):
+    if may_lack_receipts:
+        monkeypatch.setattr(receipts, "certain_ms", lambda: 0)
     topics = Topics(site.ns)
     for name in ("grown", "again"):
         await topics.create(name, 2)
@@ -256,7 +261,8 @@ async def test_new_grown_and_recreated_topics_come_back_and_new_ones_stay_closed
     }
     await (authorizer := Authorizer(site.ns, BrokerConfiguration.from_mapping(settings))).start()
     access = Access(authorizer, "app", "127.0.0.1")
-    assert [name for name in before if access.allows(Operation.READ, TOPIC, name)] == ["grown"]
+    readable = [name for name in before if access.allows(Operation.READ, TOPIC, name)]
+    assert readable == (["grown"] if may_lack_receipts else [*before])
     await site.admin.resume_gc(await site.admin.plan_resume_gc())
     await site.ns.context.gate.follow()
     assert all(access.allows(Operation.READ, TOPIC, name) for name in before)

@@ -152,8 +152,8 @@ def test_each_relapse_doubles_the_time_until_the_return():
         assert judge.demoted is None
 
 
-@pytest.mark.parametrize("is_last_copy", [False, True])
-def test_repair_yields_on_a_slow_link_unless_an_entry_has_one_copy(is_last_copy):
+@pytest.mark.parametrize(("healer", "is_last_copy"), [("repair-b3", False), ("repair-b1", False), ("repair-b3", True)])
+def test_repair_yields_on_a_slow_link_unless_an_entry_has_one_copy(healer, is_last_copy):
     async def scenario(s):
         def stored():
             return sum(len(s.tap.promises["b1"].acked.get(each.id, ())) for each in load.writers) * SIZE
@@ -169,7 +169,7 @@ def test_repair_yields_on_a_slow_link_unless_an_entry_has_one_copy(is_last_copy)
         report = SlowReport(s.cluster.client_runtime("w").wall_ms(), "w")
         await s.on("w", BookieRecords(s.cluster.driver("w")).report_slow(s.cluster.bookie_id("b1"), report))
         await s.start("b1")
-        await Healer(s, "repair-b3").start()
+        await Healer(s, healer).start()
         await asyncio.sleep(20)
         if is_last_copy:
             assert stored() > 10 * OFFERED

@@ -172,3 +172,9 @@ async def test_nothing_is_deleted_after_a_restore_until_the_operator_resumes(ns,
 async def test_an_invalid_grace_period_is_refused(ns, grace):
     with pytest.raises(IncorrectParameterError, match="orphan_grace"):
         await ns.run_maintenance(orphan_grace=grace)
+
+
+@pytest.mark.parametrize("interval", [0, float("nan")])
+async def test_maintenance_without_a_pause_is_refused(ns, interval):
+    with pytest.raises(IncorrectParameterError, match="interval"):
+        await ns.run_maintenance(interval=interval)

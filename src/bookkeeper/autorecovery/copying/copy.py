@@ -169,7 +169,8 @@ class Copier:
         if self._space is not None:
             await self._space.take({bookie: sum(each) for bookie, each in by_bookie.items()})
         sizes = [size for each in by_bookie.values() for size in each]
-        async with self._yielding.turn(sum(sizes)) if self._yielding and batch.yields else nullcontext():
+        yielding = self._yielding if batch.yields else None
+        async with yielding.turn(sum(sizes), batch.read_seconds) if yielding else nullcontext():
             started = self._context.runtime.now()
             await targets.write(batch)
             seconds = self._context.runtime.now() - started

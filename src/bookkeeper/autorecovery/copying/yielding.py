@@ -55,10 +55,13 @@ class Yielding:
         return slow & available
 
     @asynccontextmanager
-    async def turn(self, size: int) -> AsyncIterator[None]:
-        """Wait until `size` bytes may be written, and pause afterwards."""
+    async def turn(self, size: int, read_seconds: float) -> AsyncIterator[None]:
+        """Wait until `size` bytes may be written, and pause afterwards.
+
+        The time of their read counts too, because a process on the slow machine uses its link for that instead.
+        """
         async with self._turn:
             started = self._runtime.now()
             yield
-            took = self._runtime.now() - started
+            took = read_seconds + self._runtime.now() - started
             await asyncio.sleep(min(took / TIME_SHARE, size / MIN_BYTES_PER_SECOND) - took)
