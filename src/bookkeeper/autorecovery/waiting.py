@@ -184,7 +184,7 @@ class WaitingLedgers:
             return True  # the recovering client may have died, and the worker then recovers the ledger itself
         available = bookies_of(record) - missing
         for fragment in fragments_of(record, last_confirmed):
-            missing_indexes = fragment.gone(available)  # where the fragment's ensemble has any other bookie
+            missing_indexes = fragment.gone(available)  # the ensemble positions of the missing bookies
             if missing_indexes and await self._repair.replaceable(record, Damage(fragment, missing_indexes)):
                 return True
         return False

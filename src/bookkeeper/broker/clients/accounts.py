@@ -204,7 +204,7 @@ class Accounts:
     def _limiter(self, quotas: Quotas, kind: str, client: Client) -> RateLimiter | None:
         """Return the limiter that a client shares with the others under the same quota, or None if it has no quota.
 
-        A found quota has a limit, and the user, client id or both of those who share it. So equal ones get one limiter.
+        A `Quota` holds the limit and identifies the clients that share it, so it is the key of their limiter.
         """
         if client.user == UNAUTHENTICATED:
             return None

@@ -183,7 +183,7 @@ class Management(StreamsBase):
 
             `source` and `target` are the old and the new name.
             """
-            # A rename drops the stream's list of offloaded files. This raises if some may still have to be deleted.
+            # Files of truncated records may still be listed. A rename drops the list, so this raises if they must go.
             await check_no_files(context, source)
             if not reuse_name:
                 await check_unused_name(context, source, target)

@@ -22,7 +22,7 @@ class Policies(StreamsBase):
 
     async def policy(self, name: str | None = None) -> StreamPolicy:
         """Return a stream's own stored policy, or without a name the namespace's. Raises `StreamMetadataError`."""
-        settings = self.context.settings(name) if name else self.context.defaults
+        settings = self.context.defaults if name is None else self.context.settings(name)
         return await settings.own_policy()
 
     async def set_policy(
