@@ -98,8 +98,9 @@ class WaitingLedgers:
 
         Returns whether the ledger waits. If not, the worker retries it with a backoff.
 
-        The examination has found the id of its `last_confirmed` entry, and `damages`: the fragments that lack copies.
-        `mark_version` is the mark's version when the worker locked the ledger.
+        - `last_confirmed`: the id of the last confirmed entry that the examination found.
+        - `damages`: the fragments in which the examination found that copies are lacking.
+        - `mark_version`: the mark's version when the worker locked the ledger.
         """
         missing = frozenset(bookies_of(record) - await self._repair.bookie_cache.available())
         damaged = {bookie for damage in damages for bookie in damage.bookies}

@@ -173,9 +173,9 @@ class DiskSpace:
         self._measured_at = self._runtime.now()
 
     async def _ask(self, bookie: BookieId) -> _Room | None:
-        """Ask a bookie for its room, which is `_UNLIMITED` if its response has none.
+        """Ask a bookie for its headroom and margin. Return `_UNLIMITED` if its response does not report them.
 
-        If the request fails or times out, return the bookie's previous room, or None if there is none.
+        If the request fails or times out, return the bookie's previous room, or None if that is unknown too.
         """
         with suppress(TimeoutError, BKError):
             async with asyncio.timeout(CHECK_SECONDS):

@@ -321,6 +321,7 @@ class FetchCollector:
             # The reads found far less than they reserved. Retry those that got no room, and run more at once.
             self._overbooking *= OVERBOOKING_GROWTH
             return [fetch for fetch in unserved if fetch not in attempted]
+        # Otherwise, only the partitions that have come to need a read during this pass get another one.
         not_to_retry = set(to_read)
         return [fetch for fetch in unserved if fetch not in not_to_retry]
 
@@ -365,7 +366,8 @@ class FetchCollector:
                 break  # leave the response empty for the earlier partition's read
             batch, next_offset = cached
             size = len(batch)
-            # `limit` also shares out the memory. A partition's first batch may exceed it, and need only pass `_fits`.
+            # `_fits` checks the client's limits. `limit` is stricter, because it includes the response's share of the
+            # memory. A partition's first batch may exceed `limit`, and need only pass `_fits`.
             exceeds_limit = size > limit and bool(fetch.batches)
             if exceeds_limit or not self._fits(fetch, size):
                 self._min_bytes = 0  # records are left over, so respond without waiting for more
@@ -448,7 +450,7 @@ class FetchCollector:
             markers=self._version >= FIRST_VERSION_WITH_MARKERS,
         )
         offset = fetch.offset
-        # All that a later fetch must have in common with this one, to get the result of its read.
+        # If this read turns out to be slow, a later fetch gets its result only if that fetch has the same key.
         client_limits = fetch.slot.wanted["partition_max_bytes"], self._max_bytes
         key = offset, client_limits, self._version, self._read_committed
         may_exceed_limit = not self._size and not self._reserved  # no other batch or read precedes this one
@@ -540,8 +542,8 @@ class FetchCollector:
         """Return how many bytes a partition may add to the response. This is the least of four bounds.
 
         They are the room left for the partition, the room left in the response, the room that this round's reads have
-        not reserved, and the response's share of the free memory. If no memory is free, this returns 0 and has the
-        request woken when some is.
+        not reserved, and the response's share of the free memory. If no memory is free, this returns 0 and asks the
+        pool to wake the request once memory is free again.
         """
         free = self._pool.free_with_reserve if fetch.is_at_tail else self._pool.free
         if not free:

@@ -110,10 +110,11 @@ class OffsetApis:
             log_end = await offsets.highest_position(partition)
 
             epoch = wanted["leader_epoch"]
-            is_known_epoch = 0 <= epoch <= cluster.highest_epoch  # the highest that a broker may have told a client
+            # `highest_epoch` is the highest leader epoch that any broker may have announced to a client.
+            is_known_epoch = 0 <= epoch <= cluster.highest_epoch
             if not is_known_epoch:
                 return {}  # the fields default to -1, which means that the epoch and its end are undefined
-            # Fetch never gives a record a higher epoch than this broker's record epoch, so the search must not either.
+            # Fetch caps each record's epoch at this broker's record epoch, so the search applies the same cap.
             record_epoch = cluster.epoch
             next_epoch_start = await partition.log.end_of_epoch(epoch, current=record_epoch)
             end_offset = log_end if next_epoch_start is None else next_epoch_start

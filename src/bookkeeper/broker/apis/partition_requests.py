@@ -24,7 +24,7 @@ _Topic: TypeAlias = wire.ListOffsetsTopic | wire.OffsetForLeaderTopic | wire.Del
 
 
 class PartitionFinder:
-    """Looks up the partitions of one request. Before the first one fails, it refreshes the cluster's metadata."""
+    """Looks up the partitions of one request. The first failed lookup refreshes the cluster's metadata."""
 
     def __init__(self, cluster: Cluster, partitions: Partitions) -> None:
         self._cluster = cluster
@@ -57,7 +57,10 @@ async def serve_partitions(
     """
 
     async def serve_one(item: tuple[Any, Any]) -> Message:
-        """Return the result or the error of one requested partition."""
+        """Return the result or the error of one requested partition.
+
+        An error without a Kafka code of its own becomes NOT_LEADER_OR_FOLLOWER, so that the client retries.
+        """
         topic, wanted = item
         name = topic[name_field]
         index = wanted[index_field]

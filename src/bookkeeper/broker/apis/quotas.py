@@ -194,7 +194,7 @@ def _parse_entity(entry: wire.EntryData) -> tuple[str | None, str | None]:
         name = part["entity_name"]
         if entity_type not in (USER, CLIENT_ID):
             raise InvalidQuotaError(f"this broker has quotas only for the entity types {USER} and {CLIENT_ID}")
-        if name == DEFAULT:  # stored as it is, this name would set the default
+        if name == DEFAULT:  # the client means an ordinary name, but the store would take it for the default
             raise InvalidQuotaError(f"{DEFAULT} is no wildcard in Kafka's API: use --entity-default, or a null name")
         names[entity_type] = DEFAULT if name is None else name
     user = names.get(USER)

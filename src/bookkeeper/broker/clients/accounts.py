@@ -133,7 +133,8 @@ class Account:
     def max_fetch_bytes(self, limit: int) -> int:
         """Lower a Fetch response's size `limit` to one second of the client's quota, divided among its connections.
 
-        The client pauses after a response until its quota has covered it, so this keeps those pauses short.
+        After a response, the client pauses for as long as those bytes take at its quota's rate. A smaller response
+        keeps that pause short.
         """
         if self.limiters is None or self.limiters.fetch is None:
             return limit
@@ -146,7 +147,7 @@ def _use(limiter: RateLimiter | None, amount: float, now: float) -> float:
 
 
 def _new_limiter(kind: str, limit: float) -> RateLimiter:
-    """Return a limiter for a quota, whose `limit` is a percentage of the time or else in bytes per second."""
+    """Return a limiter for a quota. `limit` is in percent for `REQUEST_PERCENTAGE`, else in bytes per second."""
     if kind == REQUEST_PERCENTAGE:
         seconds_per_second = limit / 100
         return RateLimiter(seconds_per_second, max_debt_seconds=MAX_REQUEST_DEBT_SECONDS)

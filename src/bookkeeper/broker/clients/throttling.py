@@ -20,7 +20,7 @@ class RateLimiter:
 
     def use(self, amount: float, now: float) -> float:
         """Record an amount, and return the seconds until the clients are within their quota again."""
-        start = max(self._paid_at, now - BURST_SECONDS)  # unused time before that earns no credit
+        start = max(self._paid_at, now - BURST_SECONDS)  # idle time earns at most `BURST_SECONDS` of credit
         paid_at = start + amount / self.rate
         self._paid_at = min(paid_at, now + self._max_debt_seconds)  # any further debt is forgiven
         return max(self._paid_at - now, 0.0)

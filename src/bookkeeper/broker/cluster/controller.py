@@ -40,7 +40,7 @@ class Controller:
             log.info("leader epoch %d: %s moves partition %s", cluster.highest_epoch, name, ", ".join(partitions))
 
     def _has_leaders_to_change(self) -> bool:
-        """Return whether this broker is the controller, and a rebalance of its cached topics would change any."""
+        """Return whether this broker is the controller, and a rebalance would change any of its cached topics."""
         cluster = self._cluster
         if not cluster.is_controller:
             return False
@@ -56,7 +56,8 @@ class Controller:
         """
         catalog = self._cluster.catalog
         topic_list = catalog.topic_list
-        # Hold this process's lock until the attempt ends, so that its other changes of topics cannot fail the commit.
+        # `updating` is a lock within this process. Holding it until this attempt of the transaction ends keeps the
+        # process's other changes of topics from conflicting with the commit.
         await tx.hold(topic_list.updating)
         await tx.prefetch([topic_list.path, self._cluster.leader_epoch.path])
         stored = await topic_list.read_in(tx)

@@ -75,7 +75,8 @@ class AssignmentEpoch(NamedTuple):
 def _past_known_epochs(stored: AssignmentEpoch, *, highest_seen: int, record_epoch: int) -> AssignmentEpoch:
     """Return the `stored` assignment epoch, raised past the values that clients may know from before a restore.
 
-    Those are the values of earlier record epochs, and those up to the highest that this broker has seen.
+    Clients may know any value that belongs to a record epoch before `record_epoch`. They may also know any value up to
+    `highest_seen`, the highest assignment epoch that this broker has seen.
     """
     lowest_allowed = first_assignment_epoch(record_epoch)
     was_set_back = stored.latest < highest_seen  # only a restore does that
@@ -181,7 +182,8 @@ class LeaderEpoch:
 
         After a restore, this raises the floor, and thus the leader epoch of every partition.
         """
-        # A stored value below this one proves a restore, but only if the store is read afterwards. So take it first.
+        # A stored assignment epoch below `highest_seen` proves a restore, but only if the store is read later than
+        # `highest_seen` is noted. Otherwise the read could merely be outdated.
         highest_seen = self.assignment
 
         async def advance(rows: Rows) -> Rows:

@@ -26,7 +26,7 @@ class Failovers:
 
     def __init__(self, namespace: Namespace, cluster: Cluster) -> None:
         self.latest_at = -math.inf
-        """When the partitions of a failed broker last got new leaders. Older metadata of producers is outdated."""
+        """When the partitions of a failed broker last got new leaders. Metadata from before then is outdated."""
         self._runtime = namespace.context.runtime
         self._cluster = cluster
         self._clean_stops = Table(namespace.context.tree, f"{namespace.path}/{DIRECTORY}/stops")

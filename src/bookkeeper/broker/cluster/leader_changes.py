@@ -45,8 +45,8 @@ def _needs_higher_epoch(old: Topic, new: Topic, *, broker_count: int) -> bool:
     """Return whether the change of a topic's leaders must raise the assignment epoch.
 
     Clients discard late metadata by its lower epoch. So a partition that moves between brokers always needs a higher
-    one. So does a partition that gets its first leader, because a late response of another broker may still show it
-    without one. Only a lone broker can omit that second case.
+    epoch. So does a partition that gets its first leader, because a late response of another broker may still show it
+    as leaderless. With only one broker there is no such response, so first leaders then need no higher epoch.
     """
     if broker_count == 1:
         return bool(describe_moves(old, new))  # whether any partition moves, which leaves out first leaders

@@ -87,7 +87,9 @@ class Registration:
         cluster.node_id = ids_by_address[cluster.address]
         cluster.registration = await self._create_record()
         await cluster.refresh()  # to see the new registration, and any rival one with the same id
-        cluster.notify()  # `active` may have changed, and `refresh` is silent if a watch saw the registration first
+        # `refresh` notifies only if the view changes. A watch may have added the new record to the view before
+        # `cluster.registration` was set, and nobody has then been told that `active` has changed.
+        cluster.notify()
         return cluster.active
 
     async def leave(self) -> None:
@@ -119,11 +121,13 @@ class Registration:
         cluster = self._cluster
         stops_serving = cluster.until(lambda: cluster.withdrawn or not cluster.active)
         await first_completed([registration.lost.wait(), stops_serving])
-        # Read this before `leave` lets the view change. The view may still show this broker's own registration.
+        # Look up the holder now, because the view may change during `leave`. The holder may be this broker's own
+        # registration, for which `_wait_if_duplicate` does not wait.
         holder_of_id = cluster.brokers.get(cluster.node_id)
         if not cluster.withdrawn:  # a withdrawal is deliberate
             log.warning("broker %d has lost its registration and serves nothing until it is back", cluster.node_id)
-        cluster.lost_at = self._namespace.context.runtime.now()  # unless it is back soon, the broker drops its clients
+        # Unless the broker registers again soon, it resets the client connections that it had at this time.
+        cluster.lost_at = self._namespace.context.runtime.now()
         await self.leave()
         if holder_of_id is not None:
             await self._wait_if_duplicate(holder_of_id, ended=registration)
@@ -191,7 +195,10 @@ class Registration:
         return self._unused_id(taken={*ids_by_address.values(), *others})
 
     def _unused_id(self, taken: set[int]) -> int:
-        """Return the lowest free node id. Prefer the broker's present one, which a restored table may lack."""
+        """Return the broker's present node id if it is not `taken`, or else the lowest free one.
+
+        The present id can be free because a restore of the metadata has removed its row from the table.
+        """
         present_id = self._cluster.node_id
         has_had_an_id = present_id >= 0
         if has_had_an_id and present_id not in taken:
@@ -203,7 +210,7 @@ class Registration:
 
 
 def _stopped_rows(stored: Rows, running: Rows) -> dict[str, int]:
-    """Return the `stored` rows whose address and node id no running broker uses. Of too many, keep the newest."""
+    """Return the newest `REMEMBERED_ADDRESSES` of the `stored` rows whose address and node id are both unused."""
     stopped = []
     for address, node_id in stored.items():
         is_in_use = address in running or node_id in running.values()

@@ -65,7 +65,8 @@ class Cluster:
         """This broker's advertised addresses, by listener name."""
         self.registration: EphemeralNode | None = None
         self.lost_at: float | None = None
-        """When this broker lost its registration; None once it has a new one. Until then, its clients may be reset."""
+        """When this broker lost its registration, or None once it has a new one. If that takes too long, the broker
+        resets the client connections that it had at this time."""
         self.withdrawn = False
         """Whether this broker stays unregistered, because it is cut off from the bookies or `demoted`."""
         self.demoted = False
@@ -146,7 +147,8 @@ class Cluster:
     def stores_batches(self, topic: Topic) -> bool:
         """Return whether to store a topic's record batches as the producers sent them.
 
-        Java's DistributedLog cannot read such batches. It runs only on ZooKeeper, so there the default is False.
+        The topic's own setting decides, if it has one. Otherwise the answer is True, except on ZooKeeper: Java's
+        DistributedLog runs only there, and cannot read such batches.
         """
         configured = topic.configs.get(STORE_BATCHES)
         if configured:

@@ -138,7 +138,7 @@ def unpack_batch(batch: ProducedBatch, admission: Admission, decompressor: Decom
 
     if batch.codec:
         batch.records = decompressor.decompress(batch.codec, memoryview(data)[HEADER_SIZE:])
-        batch.start = 0  # the index of the first record: this copy has no header
+        batch.start = 0  # the byte position of the first record in `records`, which now has no header
         batch.size += len(batch.records)  # the batch now holds both copies in memory
 
 
@@ -152,7 +152,7 @@ def validate_in_steps(batch: ProducedBatch) -> Iterator[None]:
         validator = transcode.Validator(batch.records, batch.start, batch.record_count, batch.base_time)
         is_large = len(batch.records) > STEP_BYTES
         if is_large:
-            yield  # decompressing them was a step too
+            yield  # unpacking so large a batch has already taken a step's time
         while validator.advance(STEP_BYTES):  # True while records are left
             yield
     except ValueError as error:
@@ -228,7 +228,8 @@ def _rewrite(batch: ProducedBatch, records: bytes) -> None:
         batch.record_count,
     )
     batch.data = kafka_header.assemble(fields, records, offset=0, epoch=0)  # neither is known until it is appended
-    # Without compression, `batch.records` is the same object as `batch.data`. Keep it so, to free the old bytes.
+    # Without compression, `batch.records` still refers to the old `batch.data`. Replace it, so that those bytes are
+    # freed.
     if not batch.codec:
         batch.records = batch.data
 
@@ -241,7 +242,8 @@ def build_batch(
     `offset` is its base offset, and `epoch` its leader epoch. `append_time` says that the topic has `LogAppendTime`.
     Codec 0 means no compression.
     """
-    # With the flag, consumers give every record the batch's `max_time`. So it is set only if their times are equal.
+    # With the flag `LOG_APPEND_TIME`, consumers give every record the batch's `max_time`. So the flag is set only if
+    # all records have the same time.
     has_one_append_time = append_time and records.same_time
     attributes = LOG_APPEND_TIME if has_one_append_time else 0
     last_offset_delta = records.span - 1  # `span` counts all offsets covered, even those without a record

@@ -16,8 +16,9 @@ def last_use(group: StoredGroup) -> int:
 def lower_future_times(group: StoredGroup, now_ms: int) -> None:
     """Lower those of a group's times that lie in the future to `now_ms`, so that they do not put off its expiry.
 
-    A coordinator stores an upper bound of the current time, so that a wrong clock cannot expire offsets early. While
-    it does not know the time on which the cluster's machines agree, that bound lies far in the future.
+    Such times arise because a coordinator stamps commits and rebalances with an upper bound of the current time, so
+    that a wrong clock cannot expire offsets early. While the coordinator does not know the time on which the cluster's
+    machines agree, that bound lies far in the future.
     """
     group.time_ms = min(group.time_ms, now_ms)
     for partition, committed in group.offsets.items():

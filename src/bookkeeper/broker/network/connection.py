@@ -223,7 +223,7 @@ class Connection(asyncio.Protocol):
             self._apply_login()  # does nothing after a rejection, which leaves no user
 
     def _accept(self) -> bool:
-        """Add the connection to the broker's, or abort it and return False."""
+        """Add this connection to the broker's open ones and return True, or reject it and return False."""
         service = self._service
         if len(service.connections) >= service.max_connections:
             self._reject("limit", f"the broker has {service.max_connections} connections (max.connections)")
@@ -304,9 +304,9 @@ class Connection(asyncio.Protocol):
         self.abort()
 
     def _note_rejection(self, reason: str, detail: str) -> None:
-        """Count a connection that the broker closes under the category `reason`, and log the `detail`.
+        """Count a rejected connection under the category `reason`, and log the `detail`. This closes nothing.
 
-        To keep the log small, only a category's first 100 and then every 1000th are warnings.
+        To keep the log small, only the first 100 rejections of a category, and then every 1000th, are warnings.
         """
         count = self._service.rejected.get(reason, 0) + 1
         self._service.rejected[reason] = count
@@ -359,7 +359,7 @@ class Connection(asyncio.Protocol):
         return idle_ms > self._service.config.connections_max_idle_ms
 
     def _is_stalled(self, now: float, is_receiving: bool) -> bool:
-        """Return whether a transfer has taken too long. It has less time if other connections need its memory."""
+        """Return whether a transfer has taken too long. It has less time if it holds memory of an exhausted pool."""
         service = self._service
         seconds_without_progress = now - self._transferred_at
         if seconds_without_progress > STALL_SECONDS:
@@ -368,7 +368,8 @@ class Connection(asyncio.Protocol):
         if blocks_other_responses and seconds_without_progress > HOLD_SECONDS:
             return True
         blocks_other_requests = is_receiving and self._reserved > 0 and not service.receiving.free
-        seconds_receiving = now - self._active_at  # progress does not count here, or a trickle would keep the memory
+        # Progress does not extend this deadline. Otherwise a client could keep the memory by sending very slowly.
+        seconds_receiving = now - self._active_at
         return blocks_other_requests and seconds_receiving > HOLD_SECONDS
 
     # --- receiving ---
@@ -697,8 +698,11 @@ class Connection(asyncio.Protocol):
         account = pending.account
         account.produced_bytes += pending.size
         if account.limiters is not None:  # the client has quotas
-            self._throttle(pending)  # already now, because further Produce requests would start before the response
-        # The handler returns None once it has started all batches. Either way, it calls `reply` when the request ends.
+            # Other APIs are throttled only with their response. That is too late here, because further Produce
+            # requests would start in the meantime.
+            self._throttle(pending)
+        # The handler returns None if it has started all batches, and otherwise the work that remains. In both cases,
+        # it calls `reply` when the request ends.
         remaining_work = self._service.produce(request, reply)
         if remaining_work is None:
             return False
