@@ -26,7 +26,10 @@ _ALL_BITS = (1 << NAME_HASHES) - 1
 
 @lru_cache(maxsize=8)
 def _decode_bitmap(data: bytes) -> int:
-    """Decode the bitmap. An unreadable one retires every name, which only tags positions that do not need it."""
+    """Decode the bitmap. If it is unreadable, return one in which every name counts as retired.
+
+    That is safe: at worst, a new stream tags its positions although no earlier stream had its name.
+    """
     if not data:
         return 0
     if not data.startswith(_MAGIC):

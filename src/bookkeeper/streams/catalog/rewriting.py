@@ -103,9 +103,9 @@ def replace_with_pages(
 ) -> None:
     """Delete segment records, and store consecutive completed segments in pages instead.
 
-    The records before the mark's position are flagged as truncated in the new pages.
+    In the new pages, whatever precedes the mark's position is flagged as truncated.
     """
-    require_unchanged(tx, mark)  # or the new pages could lack the flags of a later truncation
+    require_unchanged(tx, mark)  # without this check, the new pages could lack the flags of a later truncation
     for name in old_names:
         tx.include(Delete(paths.segment(name)))
     tx.include(*create_pages(paths, marked(segments, mark.before)))

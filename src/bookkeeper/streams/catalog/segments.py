@@ -104,8 +104,9 @@ class LogHead:
         await self._commit(changes, max_segment=max_segment)
 
     def attach(self, tx: TreeTransaction, segments: Sequence[SegmentMetadata]) -> None:
-        """Append consecutive completed segments in a publisher's transaction. Do not use this object afterwards.
+        """Append consecutive completed segments in a publisher's transaction.
 
+        Do not use this object afterwards: the caller commits, so this object never learns the records' new versions.
         Raises `StreamStateError` if the first number is out of sequence.
         """
         self._check_next(segments[0].number)

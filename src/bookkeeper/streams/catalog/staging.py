@@ -88,8 +88,9 @@ def _decode_run(path: str, node: Node | None) -> Run:
     if node is None:
         raise StagingLostError(f"run {path} no longer exists: it was published or abandoned")
     unstored_fields = {"path": path, "version": node.version}
-    with _FORMAT.decoding(node.data, path, **unstored_fields) as run:  # raises a `ValueError` as `StreamMetadataError`
-        # An epoch is never negative. Reading it is the real check: that raises unless the name starts with a number.
+    with _FORMAT.decoding(node.data, path, **unstored_fields) as run:
+        # This validates the record's name: `run.epoch` parses it, and raises `ValueError` unless it starts with a
+        # number. `decoding` turns a `ValueError` in this block into a `StreamMetadataError`.
         if run.epoch < 0:
             raise ValueError("it has no epoch")
         return run
@@ -220,7 +221,8 @@ async def add_part(tree: RecordTree, run_path: str, number: int, data: bytes) ->
     """Store the segments of one step of a publish, unless they are stored already. Raises like `load_run`."""
 
     async def create(tx: TreeTransaction) -> None:
-        await _require_run(tx, run_path)  # `make` would bring a deleted run back, as an empty and unreadable parent
+        # `make` creates missing parents. Without this check, it could recreate a deleted run as an unreadable record.
+        await _require_run(tx, run_path)
         tx.make(part_path(run_path, number), data)
 
     await transact(tree, create)

@@ -127,7 +127,8 @@ async def _own_directories(tree: RecordTree, namespace: str, paths: Sequence[str
     nodes = await tree.get_many(paths)
     found = {path: node for path, node in zip(paths, nodes, strict=True) if node is not None}
     foreign_parents = {parent_of(path) for path, node in found.items() if not _is_directory(node)}
-    foreign_parents.discard(namespace)  # or one foreign record at the top would rule out all names of the namespace
+    # The top level is exempt. Otherwise one foreign record there would exclude every directory of the namespace.
+    foreign_parents.discard(namespace)
     return {
         path: node for path, node in found.items() if _is_directory(node) and parent_of(path) not in foreign_parents
     }
@@ -196,7 +197,7 @@ async def drop_external_records(tree: RecordTree, namespace: str, known_streams:
             name = directory.stream_of(child)
             if name in known_streams:
                 continue
-            # After a conflict the next sweep tries again. A child whose name is no stream's is left alone.
+            # After a conflict the next sweep tries again. A child that is not a valid stream name is left alone.
             with suppress(StreamConflictError, RecordRefused, InvalidStreamNameError):
                 paths = LogPaths(namespace, stream_name(name))
                 await _drop_external_record(tree, paths, directory, f"{directory_path}/{child}")
@@ -209,7 +210,7 @@ async def _drop_external_record(tree: RecordTree, paths: LogPaths, directory: la
         if await tx.get(paths.root) is None:  # the commit fails if the stream is created meanwhile
             tx.delete(path)
 
-    # The transaction checks this too, but too late to protect the children that are deleted before it.
+    # Check the name here as well: the transaction's check comes too late for the children, which are deleted first.
     is_name_in_use = await tree.get(paths.root, fresh=True) is not None
     if is_name_in_use:
         return

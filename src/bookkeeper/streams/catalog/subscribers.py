@@ -121,7 +121,7 @@ class StoredSubscribers:
         """Store a subscriber's position, creating the subscriber if necessary.
 
         - `expected`: raise `StreamConflictError` unless this is the stored position.
-        - `forward_only`: keep a stored position that is not lower.
+        - `forward_only`: change nothing if the stored position is at or beyond `position`.
         - `lock`: raise `NotOwnerError` or `LockError` unless this lock is still held.
         - `min_txid`: the lowest transaction id to deliver when the subscriber resumes at this position. The default
           erases an earlier minimum.
@@ -215,7 +215,8 @@ def decode_position(node: Node | None) -> DLSN | None:
     if node is None or not node.data:
         return None
     try:
-        # Drop any tag. A tag detects a position that a restore has undone, but this one is restored with the segments.
+        # Drop any tag. A tag reveals that a position refers to records which a restore of the metadata has undone.
+        # A subscriber's position needs none, because it is restored together with the stream's segments.
         return DLSN.parse(node.data.decode("latin-1")).tagged(None)
     except SegmentFormatError:
         return DLSN(0, 0, 0)

@@ -172,8 +172,9 @@ async def _create_mark(tx: TreeTransaction, tree: RecordTree, paths: LogPaths, i
         raise paths.not_found()
     check_layout(layout_record.data, paths)  # raises during a rename
 
-    # If the stream was recreated after the caller read `incarnation`, that record is the new stream's and protects
-    # nothing. So read the root again, from `tree` because `tx` has cached it. `Conflict` restarts the transaction.
+    # If the stream was recreated after the caller read `incarnation`, `layout_record` belongs to the new stream, and
+    # the commit would create the old stream's mark. So read the root again, from `tree` because `tx` has cached it.
+    # `Conflict` restarts the transaction.
     root = await tree.get(paths.root)
     is_same_stream = root is not None and root.write_id == incarnation
     if not is_same_stream:

@@ -36,11 +36,11 @@ class Maintenance(Management):
         - `before`: the position of the first record to keep, or its text.
         - `delete`: also delete the fully truncated segments, except the newest completed one. Otherwise `purge` deletes
           them according to the retention policy.
-        - `force`: also hide records that a subscriber has not acknowledged, and accept a position beyond the end. That
-          truncates every completed segment; later records are not affected.
+        - `force`: also hide records that a subscriber has not acknowledged, and accept a position beyond the end. Such
+          a position truncates every completed segment; later records are not affected.
 
-        Raises `UnsafeOperationError` in these two cases without `force`; `StreamNotFoundError`, `StalePositionError`;
-        `SegmentFormatError` for an invalid position.
+        Without `force`, raises `UnsafeOperationError` for unacknowledged records or a position beyond the end. Also
+        raises `StreamNotFoundError`, `StalePositionError`, and `SegmentFormatError` for an invalid position.
         """
         position = checked_position(before)
         stream = await self._writable(name)

@@ -171,7 +171,7 @@ class Management(StreamsBase):
         A long stream is moved in steps and is unavailable meanwhile. If that is interrupted, repeat the call.
 
         - `reuse_name`: allow a name that an earlier stream may have had. Before you pass it, discard the positions that
-          readers have saved for that stream. The renamed stream would accept them, and those readers skip its records.
+          readers have saved for that stream. The renamed stream would accept them, so readers would skip its records.
 
         Raises `UnsafeOperationError` for such a name without `reuse_name`; `StreamNotFoundError`, `StreamExistsError`,
         `NotOwnerError`, `LockError`; `Unsupported` if it has offloaded segments or records of Kafka's transactions;
@@ -183,7 +183,8 @@ class Management(StreamsBase):
 
             `source` and `target` are the old and the new name.
             """
-            # Files of truncated records may still be listed. A rename drops the list, so this raises if they must go.
+            # The stream may still list offloaded files of truncated records. A rename drops that list, so the files
+            # could never be deleted. This raises if there are any, unless the stream's policy says to keep them.
             await check_no_files(context, source)
             if not reuse_name:
                 await check_unused_name(context, source, target)

@@ -169,7 +169,7 @@ class WritersAndReaders(Management):
                 tail=tail,
                 idle_timeout=idle_timeout,
                 ignore_truncation=ignore_truncation,
-                right=locks,  # it may read and acknowledge only until another reader takes one of these over
+                right=locks,  # reading and acknowledging fail once another reader has taken one of these locks
                 skip_truncated=skip_truncated,
                 catalog=stream.history,  # all the stream's segments, including offloaded ones
                 skip_lost=skip_lost,
@@ -309,7 +309,7 @@ async def _start_subscriber_as_given(reader: StreamReader, subscribers: StoredSu
     """
     if reader.position == EARLIEST:
         stored = await subscribers.position(subscriber)
-        await reader._resolve(NO_MINIMUM)  # unlike a resumed reader, it skips no records by txid
+        await reader._resolve(NO_MINIMUM)  # a stored minimum txid applies only when resuming at the stored position
         await _store_first_position(reader, stored)
     else:
         await reader._resolve()

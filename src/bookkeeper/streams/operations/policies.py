@@ -38,8 +38,9 @@ class Policies(StreamsBase):
 
         The policy applies to writers opened later and to the next `purge`.
 
-        Its codec says how payloads are stored: `raw` as they are, or `kv1` with a key, headers and a timestamp. If it
-        names none, a partition or a stream with keyed records keeps its codec, so that readers can still decode them.
+        Its codec says how payloads are stored: `raw` as they are, or `kv1` with a key, headers and a timestamp. If the
+        policy names no codec, a partition or a stream with keyed records keeps `kv1`, so that readers can still decode
+        its records.
 
         - `replace`: remove the stored fields that `policy` lacks. To keep them, use `update_policy`.
         - `ignore_topic`: store the policy as it is, even if that changes the codec or compaction of a partition.
@@ -70,8 +71,8 @@ class Policies(StreamsBase):
         - `compact` or `merge`, a boolean that switches that feature on or off.
 
         A `max_age` or `max_bytes` also sets the retention's `mode` to `AUTO`, which deletes the segments beyond that
-        limit. It does not if you pass `mode` too, or if the mode is `EXPLICIT` already. `ignore_topic` and `encoded`
-        are as for `set_policy`.
+        limit, unless you pass `mode` too or the mode is `EXPLICIT` already. `ignore_topic` and `encoded` are as for
+        `set_policy`.
 
         Raises `IncorrectParameterError` for an unknown field, `ConfigurationError`, and the errors of `set_policy`.
         """

@@ -46,8 +46,8 @@ class Publishing(Policies):
             run = Publisher(self.context).new_run()  # only a random name: nothing is stored yet
         path = run_path(sink_path(self.path, sink), epoch, run)
 
-        # A run whose last heartbeat is too old counts as abandoned, and its ledgers are deleted. So the first heartbeat
-        # gets the latest time that it can be now.
+        # A run whose last heartbeat is too old counts as abandoned, and its ledgers are deleted. The cluster's clock
+        # gives a range for the current time. Use its upper end, so that the run never seems older than it is.
         now = await self.context.ledgers.clock.bounds()
         first_heartbeat_ms = now.latest
         await begin_run(self.context.tree, path, query, first_heartbeat_ms, exist_ok=is_named_by_caller)

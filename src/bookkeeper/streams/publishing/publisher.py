@@ -371,7 +371,7 @@ class Publisher:
             take_run(tx, staging_run)
             take_tokens(tx, staging_run.path, _staged_ids(request.drafts))
 
-        # Usually all that fits, and only the receipt is missing.
+        # These changes usually fit into one transaction, which then needs only its receipt.
         operations = await tx.operations()
         if _fits_one_transaction(tx, operations):
             label = self._label(attached.labels, sink, marker)
@@ -380,7 +380,7 @@ class Publisher:
             await tx.hold(self._receipt(label, request.drafts))  # stored now, and confirmed after the commit
             return Published(already=False, streams=attached.spans)
 
-        # It does not fit, so replace these changes with a commit of parts.
+        # The changes do not fit, so replace them with a commit of parts.
         _check_can_split(request, attached, operation_count=len(operations))
         assert sink is not None  # the publish has a key, and so a sink and a marker
         assert marker is not None
@@ -410,7 +410,7 @@ class Publisher:
         is_new_batch: bool = False,
         is_committed: bool = False,
     ) -> _Attached:
-        """Make `tx` append the drafts to their streams as segments, and return the numbers and labels of those.
+        """Make `tx` append the drafts to their streams as segments. Return their numbers and the streams' labels.
 
         If an earlier publish has appended them all, return those segments instead, with `were_there` set. A publish
         is atomic, so finding them in only some of the streams raises `IncorrectParameterError`.
@@ -620,7 +620,7 @@ class Publisher:
         if staging_run is not None:
             take_run(tx, staging_run)
 
-        # This receipt describes no new segments, because each part gets a receipt of its own. It has the parts instead.
+        # This receipt lists the encoded parts and no new segments. Each part's own receipt lists its segments.
         streams_without_segments = [replace(stream, segments=[]) for stream in streams]
         label = self._label(streams_without_segments, sink, unfinished)
         label = replace(label, parts=[part.decode() for part in parts])
@@ -643,8 +643,8 @@ class Publisher:
     def _encode_parts(self, drafts: Drafts, parts_run: str, marker: Marker) -> list[bytes]:
         """Split drafts into parts that each fit one transaction. A part is a JSON list of [stream name, draft] pairs.
 
-        The part size is the largest of a few candidates at which every part fits. One that did not would fail after the
-        commit point, and block its sink.
+        The part size is the largest of a few candidates at which every part fits. An oversized part would fail only
+        after the commit point, and would then block its sink.
 
         The path `parts_run` and the whole publish's `marker` serve only to estimate the size of a part's transaction,
         which writes the marker and deletes tokens under a run's path.
