@@ -52,9 +52,9 @@ class Quotas(Operations):
         kind: str | None = None,
         namespace: str = "/streams",
     ) -> None:
-        """Delete the limits that `set` stored with this user and client id.
+        """Delete the limits that `set` stored with this user and client id, or only that of one kind.
 
-        With `kind`, delete only that limit: `producer_byte_rate`, `consumer_byte_rate` or `request_percentage`.
+        `kind` is `producer_byte_rate`, `consumer_byte_rate` or `request_percentage`.
         """
         async with open_namespace(namespace, client=self._context.client) as opened:
             await opened.quotas.delete(user=user, client_id=client_id, kind=kind)
