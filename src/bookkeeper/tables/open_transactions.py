@@ -15,7 +15,10 @@ CHECK_SECONDS = 15.0
 
 
 class OpenTransactions:
-    """A following job reports a transaction that two checks in a row have found, because most end within moments.
+    """Decides when the job checks for open transactions, and which of them it reports.
+
+    With `follow`, the job keeps running and checks periodically. It reports a transaction only once two checks in a row
+    have found it, because most transactions end within moments.
 
     A job that runs once checks only at its end, and reports every transaction that it finds.
     """
@@ -35,7 +38,8 @@ class OpenTransactions:
     def record_check(self, found: list[Blockage], now: float, report: TableReport) -> TableReport:
         """Count the open transactions that a check has `found`, and schedule the next check.
 
-        Returns `report` with those that enough checks in a row have found. Each is logged when it first qualifies.
+        Returns a copy of `report` that lists the transactions which enough checks in a row have found, and the number
+        of records that they hold back. A transaction is logged when it first enters that list.
         """
         self._next_check = now + CHECK_SECONDS
         earlier = self._times_found

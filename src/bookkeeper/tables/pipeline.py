@@ -147,7 +147,8 @@ class Pipeline:
         writer = BatchWriter(plan, self._declared, table, dead_letters, self._siblings)
 
         streams = self._find_streams(connected)  # first, so that no table is created for a missing source
-        _load_and_check(cleaners.keys())
+        written_tables = list(cleaners)  # `table`, and `dead_letters` if there is one
+        _load_and_check(written_tables)
         if table.is_new:  # it must not store, by oversight, the fields that related tables omit
             self._inherit_omissions(table)
             self._check_omissions(connected, table, stream=min(streams))  # any one stream of the source will do
@@ -167,8 +168,8 @@ class Pipeline:
         `table` is the main one among the keys of `cleaners`, and `streams` are those of the source.
         """
         for written_table, cleaner in cleaners.items():
-            # Delete the files that failed attempts have left. That can also expire old versions of the table, but not
-            # if this run is about to change `history`, the time for which they are kept.
+            # Delete the files that failed attempts have left. The cleaner may also expire old versions of the table.
+            # It gets `history`, the time for which versions are kept, so that it spares them if this run changes that.
             cleaner.discard_attempts(self.plan.history)
             written_table.configure()  # applies the options that differ from those of the last run
         self._tell_siblings(table)
@@ -195,8 +196,8 @@ class Pipeline:
         plan = self.plan
         end = None if plan.follow else self._end
         # Debezium's changes of one row can lie in several partitions, as when its primary key changes, and `LATEST`
-        # must apply them in order. An aligned batch ends at the same time in all partitions, so that few changes come
-        # in a later batch than newer ones.
+        # must apply them in order. An aligned batch ends at the same time in all partitions. That makes it rare
+        # for an older change to arrive in a later batch than a newer change.
         aligned = plan.debezium and plan.mode == LATEST
         return Source(
             connected, self._read_options, subscriber, end, aligned=aligned, parallelism=self._run.parallelism
@@ -211,8 +212,10 @@ class Pipeline:
     def _audit_keys(self, table: Table) -> None:
         """Check that the table has one row per key, and put the findings into the report.
 
-        An audit reads all keys, so the table's state keeps its result. One that has found duplicates is repeated at the
-        start of each run, but not on a retry. Duplicates raise `DoubtError`, unless the user has accepted them.
+        This audit reads all keys, so its result is kept in the table's state and reused. If the result has duplicates,
+        the audit runs `again` at the start of each run, but not when the same run reopens the table.
+
+        Duplicates raise `DoubtError`, unless the user has accepted them.
         """
         audit_keys(table, again=not self._has_opened)
         warnings = tuple(key_faults(table.state))
@@ -298,7 +301,8 @@ class Pipeline:
     def step(self, connected: Connected[Namespace]) -> bool:
         """Store the next batch, if there is one. Returns whether more work is ready.
 
-        The subscriber advances only in the next step, so that a commit that is overwritten meanwhile can be repeated.
+        The subscriber advances past a batch only in the next step. So if another writer overwrites the batch's commit
+        meanwhile, the source still has the records, and the batch can be repeated.
 
         *Upkeep* is the work that follows a commit, such as delivering dead letters and merging small files. It can take
         several steps. `writer.finish` does the next part of it, and returns whether some remains.
@@ -337,8 +341,10 @@ class Pipeline:
     def _expire_notes(self, table: Table, polled_at: float) -> None:
         """Drop the table's old notes, the files that name recently changed keys, in a step without a batch.
 
-        A batch would drop them as part of its commit. Their age is counted up to the time as of which the table has all
-        records. `polled_at` is when the source was found to have no new ones.
+        A batch would drop them as part of its commit. A note's age is not measured against the present, but against
+        `complete_as_of`: the table has all records that were written before that time.
+
+        `polled_at` is when this step asked the source for new records, and got none.
         """
         assert self._end is not None
         # A job that runs once does not see the records that were written after it found `_end`.
@@ -387,9 +393,11 @@ class Pipeline:
         self._subscriber_is_behind = False
 
     def clean(self, *, last: bool) -> None:
-        """Delete the tables' expired files if that is due. After the `last` step, `conclude` and always delete them.
+        """Delete the tables' expired files if a cleaning is due.
 
-        The report then gets the *erasure delays*: the causes that can keep deleted rows in the files for too long.
+        `last` says that no step will follow. In that case, call `conclude` first, and clean even if it is not due.
+
+        A cleaning updates the report's *erasure delays*: the causes that can keep deleted rows in files for too long.
         """
         assert self._opened is not None
         if last:

@@ -70,7 +70,8 @@ class ArchiveCursors:
     async def put(self, ledger_id: int, offset: int, cursor: ArchiveCursor) -> None:
         """Keep a cursor for the read that continues at `offset`.
 
-        It replaces one at the same offset, or else the least recently used one if there are too many. That is closed.
+        If a cursor is already kept for that ledger and offset, it is closed and replaced. If the new cursor makes more
+        than `MAX_CURSORS`, the least recently used one is closed and dropped.
         """
         replaced = self._cursors.pop((ledger_id, offset), None)
         self._cursors[ledger_id, offset] = cursor

@@ -14,6 +14,7 @@ offsets are then used again.
 A segment's `sequence_id` is the Kafka offset of its first record. The flag `PRODUCER_STATE` in its `status` shows that
 a broker wrote it. A merged segment stands for the original segments from its `number` to its `last_number`. The *leader
 epoch* of a segment's records is in the high bits of its ledger id, which grow after a restore of the metadata.
+A writer *rolls* when it completes its segment and starts the next one.
 """
 
 from __future__ import annotations
@@ -127,7 +128,9 @@ class PartitionLog:
         self.keyed = False
         """Whether the stream's records have keys. Valid after `segment_with`."""
         self.lost_records = False
-        """Whether records below `end` were dropped. Their offsets are used again, so a new log must take over."""
+        """Whether records below `end` were dropped. Their offsets are used again, so a new log must take over.
+
+        Despite its name, this flag is unrelated to lost offsets."""
         self.segments: list[SegmentMetadata] = []
         """The segments with known offsets, including offloaded ones. Of a long list, its ends and what reads need."""
         self.ledger_segments: Sequence[SegmentMetadata] = ()
@@ -281,6 +284,7 @@ class PartitionLog:
         # Before declaring records dropped, rule out that the list is incomplete or out of date.
         omits_middle = has_gap(lists.segments)
         if omits_middle and _lacks_records(lists.segments, self.segments, old_end):
+            # A segment that seems to be dropped may only have moved into the omitted middle.
             whole_list = await stream.history.segments()
             lists = lists._replace(segments=with_offsets(whole_list))
         if not self.lost_records and _lacks_records(lists.segments, self.segments, old_end):
@@ -342,8 +346,8 @@ class PartitionLog:
     async def _catch_up_with_epoch(self, segments: Sequence[SegmentMetadata]) -> None:
         """Reload the broker's leader epoch if a new segment was written in a later one.
 
-        Records are never served with a later epoch than the broker's own. So without the reload, that segment's records
-        would get an outdated one.
+        `self.epoch_of` caps the epoch of served records at the broker's own. So without the reload, that segment's
+        records would be served with the broker's outdated epoch.
         """
         newest_is_unchanged = self.loaded and segments[-1:] == self.segments[-1:]
         if newest_is_unchanged:
@@ -415,8 +419,8 @@ class PartitionLog:
     def is_as_written(self, offset: int) -> bool:
         """Return whether all records from an offset on are certain to be still in the log, as they were written.
 
-        Only then may a fetch be served from the broker's cache of written batches. Compaction may have removed some, or
-        a truncation whose extent is not known yet. The offset must not be below `start`.
+        Only then may a fetch be served from the broker's cache of written batches. Two things can have removed such
+        records: compaction, and a truncation whose extent is not known yet. The offset must not be below `start`.
         """
         if offset < self._compacted_end:
             return False
@@ -625,8 +629,8 @@ class PartitionLog:
     async def _load_omitted(self, offset: int) -> None:
         """If an offset falls into a gap of `segments`, load the segment that holds it, and insert that there.
 
-        About as many of its successors are loaded as the list already has. So the list doubles each time, and a
-        consumer that reads the whole log causes few loads.
+        The segments that follow it are loaded too, about `len(self.segments)` of them. So the list doubles each time,
+        and a consumer that reads the whole log causes few loads.
         """
         if self._index_after_gap(offset) is None:
             return
@@ -702,11 +706,12 @@ class PartitionLog:
     async def find_latest_time(self, flushed_txid: int) -> tuple[int, int] | None:
         """Return the offset and time of the first record with the highest time, if there is a record.
 
-        Brokers store the highest time so far as each record's txid. So the log's last txid is normally the highest
-        time, and a search for it saves a scan. `flushed_txid` is the last txid of this broker's writer, or 0 if there
-        is none.
+        Each record of a stream has a number called its *txid*, which is unrelated to Kafka's transactions. Brokers set
+        it to the highest record time so far. So the log's last txid is normally the highest time, and a search for it
+        saves a scan. `flushed_txid` is the last txid of this broker's writer, or 0 if there is none.
         """
-        # An open segment's metadata lacks its last txid, so also ask the writer and the segment before.
+        # If the newest segment is open, its metadata lacks its last txid. So also consider the writer's last txid, and
+        # that of the previous segment.
         last_txid = max([flushed_txid, *(each.last_txid for each in self.segments[-2:])])
         return await find_offset_at_latest_time(self.stream.history, self.segments, last_txid)
 
@@ -730,8 +735,8 @@ class PartitionLog:
     async def producer_state(self, now_ms: int) -> tuple[bytes | None, bool]:
         """Load the state of the idempotent producers, which brokers store in their segments.
 
-        Call it only while no segment is open. The producers of the batches that are replayed on top of the stored
-        snapshot count as last active at `now_ms`.
+        Call it only while no segment is open. The batches that were written after the stored snapshot are replayed on
+        top of it. Their producers count as last active at `now_ms`.
 
         Returns `(snapshot, may_be_deleted)`. The snapshot is None if none was found. The flag then says whether one may
         have been deleted with its segment, as opposed to never written.
@@ -794,7 +799,7 @@ class PartitionLog:
     async def _look_up_sizes(self, ledger_ids: Sequence[int]) -> dict[int, int]:
         """Return the bytes of these closed ledgers by id, from the cache or else from the metadata store.
 
-        A ledger that the store no longer has gets 0. Other ledgers are dropped from the cache, which bounds its size.
+        A ledger that the store no longer has gets 0. The cache keeps only `ledger_ids`, which bounds its size.
         """
         cached = self._ledger_sizes
         sizes = {ledger_id: cached[ledger_id] for ledger_id in ledger_ids if ledger_id in cached}
@@ -876,9 +881,10 @@ def _lacks_records(segments: Sequence[SegmentMetadata], earlier: Sequence[Segmen
 
 
 def _was_dropped(old: SegmentMetadata, segments: Sequence[SegmentMetadata], end: int) -> bool:
-    """Return whether recovery has dropped from `segments` a segment that was open, with records below the offset `end`.
+    """Return whether recovery has dropped `old`, a segment of an earlier list, from the current list `segments`.
 
-    The end of the list does not reveal that, because new records may have reused the offsets since.
+    Only a segment that was open and had records below the high watermark `end` counts. The end offset of `segments`
+    does not reveal such a drop, because new records may have reused the offsets since.
     """
     had_open_records = not old.completed and old.sequence_id < end
     removed_by_retention = old.sequence_id < segments[0].sequence_id

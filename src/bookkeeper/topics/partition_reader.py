@@ -256,7 +256,10 @@ class PartitionReader:
         return await read_spans(reader, first, count, max(max_bytes, 1))
 
     async def _find_entry(self, cursor: SegmentCursor, ledger: _LedgerRange, offset: int) -> int:
-        """Return the id of the entry that holds an offset, or else the next record that compaction has kept."""
+        """Return the id of the entry that holds the record at an offset.
+
+        If compaction has removed that record, return the id of the entry with the next record that it has kept.
+        """
         segment = ledger.segment
         is_compacted = segment.survivors is not None
         # The cursor knows the different layout of a compacted segment, and needs no read for a segment's first offset.

@@ -53,9 +53,10 @@ class QuotaAdmin:
         consumer_byte_rate: int | None = None,
         request_percentage: float | None = None,
     ) -> None:
-        """Set limits for a user, a client id, or a user's client id. Its limits of other kinds stay.
+        """Set limits for a user, a client id, or a user's client id. A limit that is not passed stays as it is.
 
-        The name `*` sets the default. Raises `InvalidQuotaError`, `TopicLimitError`.
+        The name `*` sets the default. Raises `InvalidQuotaError` for an invalid name or limit, or if no limit is
+        passed, and `TopicLimitError` if the stored quotas would grow too large.
         """
         given = {
             PRODUCER_BYTE_RATE: producer_byte_rate,

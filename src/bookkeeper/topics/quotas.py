@@ -149,8 +149,8 @@ class QuotaList(SharedList[Limits]):
         The receipt includes the *write id* of the quotas' record in the metadata store. That grows with each change, so
         a restore orders the receipts by it.
         """
-        # Take both that id and the limits from one new read, and only the keys from `changes`. So the id and the limits
-        # match even if another client has changed the quotas since.
+        # Another client may have changed the quotas since, and the receipt's limits must match its write id. So both
+        # come from one new read, and `changes` only says which keys to include.
         record, stored = await self.load()
         if record is not None:  # None if no quota was ever stored, which leaves nothing to repeat
             rows = [(*key, stored.value.get(key)) for key in changes]  # the limit is None for a removed quota
@@ -163,7 +163,7 @@ class QuotaList(SharedList[Limits]):
         with _FORMAT.decoding(data, self.path) as stored:
             for user, client_id, kind, limit in stored.rows:
                 key = QuotaKey(user, client_id, kind)
-                check_quota(key, limit)
+                check_quota(key, limit)  # `decoding` turns its `InvalidQuotaError` into a `StreamMetadataError`
                 limits[key] = limit
         return limits
 
