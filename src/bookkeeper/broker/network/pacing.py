@@ -35,8 +35,8 @@ async def take_turn() -> None:
 async def paced(call: Callable[[T], R], items: Iterable[T]) -> list[R]:
     """Return `call(item)` for each item, with two kinds of pause.
 
-    Every `ELEMENTS_PER_CHECK` items, this waits for the client's next turn if its slice is used up. Even if it is not,
-    the event loop runs once every `ELEMENTS_PER_ITERATION` items.
+    Every `ELEMENTS_PER_CHECK` items, this waits for the client's next turn if its slice is used up. Within the
+    slice, it still lets the event loop run once every `ELEMENTS_PER_ITERATION` items.
     """
     scheduler = task_scheduler.get()
     results = []

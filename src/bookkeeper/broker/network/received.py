@@ -16,15 +16,16 @@ class ReceivedBytes:
         self.start = 0
         """The index of the next byte in the buffer that `peek` returns."""
         self.size = 0
+        """The number of bytes that were received and not yet consumed."""
 
     def add(self, chunk: bytes) -> None:
         self._chunks.append(chunk)
         self.size += len(chunk)
 
     def peek(self, size: int) -> bytes:
-        """Return a buffer in which the next `size` bytes begin at index `start`. That many must have been received.
+        """Return a buffer in which the next `size` bytes begin at index `self.start`.
 
-        Read `start` after the call, because joining chunks changes it.
+        `size` must not exceed `self.size`. Read `self.start` after the call, because joining chunks changes it.
         """
         first = self._chunks[0]
         if len(first) - self.start >= size:

@@ -1,9 +1,10 @@
 """Turns a segment's stored entries into Kafka batches, for fetches that miss the tail cache. No I/O.
 
-A producer's batch that was stored as it came is served so, if the consumer is to get all of it. Other records are
-built into new batches, one at a time, by a `RecordsBuilder`. It converts records from the stream's encoding to Kafka's.
+An entry that holds a producer's original batch is served without conversion, if the consumer is to get all its records.
+Other records go into new batches. A `RecordsBuilder` builds one batch at a time, and converts its records from the
+stream's encoding to Kafka's.
 
-A *position* here is no DLSN, but a record's number within its segment, counted from 1.
+A *position* here is not a DLSN, but a record's number within its segment, counted from 1.
 """
 
 from __future__ import annotations
@@ -77,7 +78,7 @@ class BatchCollector:
         self._stored_bytes = 0
         """The size of the entries so far, as the ledger has them."""
         self._decompressed_bytes = 0
-        """Their size after this collector has decompressed them. A batch that is served whole counts as stored."""
+        """Their size after decompression. A batch that is served whole stays compressed, and adds its stored size."""
 
         self._base_offset = read.offset
         """The first offset of the batch that is being built."""
@@ -85,7 +86,7 @@ class BatchCollector:
         """The compression for that batch, or 0 for none."""
         self._buffer = BytesWriter()
         self._builder_is_stale = False
-        """Whether the builder, which is then empty, was made for an earlier offset."""
+        """Whether `_add_whole` has moved `_base_offset` since the builder was made. A stale builder is empty."""
         self._builder = self._new_builder()
 
     def _position_of(self, offset: int) -> int:
@@ -96,7 +97,7 @@ class BatchCollector:
         """Return an empty builder for the batch that starts at `_base_offset`. It reuses the buffer of the last one."""
         self._builder_is_stale = False
         first_position = self._position_of(self._base_offset)
-        # A record without a timestamp is dated by its txid. One that has no txid either gets the segment's first.
+        # A record without a timestamp is dated by its txid. If it lacks that too, the segment's first txid is used.
         min_txid = self._segment.first_txid
         may_have_gaps = self._segment.survivors is not None  # only compaction leaves positions without a record
         return RecordsBuilder(
@@ -146,7 +147,7 @@ class BatchCollector:
 
         1. A producer's batch is served as it is, if possible.
         2. Otherwise the entry is unwrapped, and its records go to the builder, still encoded.
-        3. Two kinds of entry must be decoded before that. See the branches at the end.
+        3. An entry is decoded first only if it may mix append times, or if its records nest others.
         """
         segment = self._segment
         data = memoryview(entry.frame)[entry.start : entry.end]
@@ -192,9 +193,10 @@ class BatchCollector:
             self._add_encoded(encoded, 0, len(encoded), codec)
 
     def _add_whole(self, entry: memoryview) -> bool:
-        """Add a producer's batch as it is stored, if the consumer can take it so. Return whether it was added.
+        """Add a producer's batch without rebuilding it, if the consumer can use it. Return whether it was added.
 
-        If it was not, the caller rebuilds it from its records, unless `full` is set: then it is left to a later read.
+        After False, the caller checks `full`. If that is set, the batch is left to a later read. Otherwise the caller
+        rebuilds the batch from its records.
         """
         # After its header, the entry has a control record and then the batch.
         body = open_unconverted(entry)
@@ -214,7 +216,7 @@ class BatchCollector:
         if not is_wanted_whole:
             return False
 
-        # It must be within the limits of this read.
+        # The batch must be within this read's limits on offsets and size.
         if first_offset >= self._stop:
             self.full = True
             return False

@@ -77,7 +77,7 @@ class BatchReader:
         records_end = offset  # after the last record found, whereas `offset` also passes missing ones
         deadline = self._now() + FILL_SECONDS
         while True:
-            # Take a step. The first one with batches is always kept.
+            # Take a step. The first step that has batches is kept even if they exceed `room`.
             try:
                 step = await self._step(offset, options._replace(max_bytes=step_bytes), is_first=not found)
             except BookKeeperError:
@@ -115,7 +115,8 @@ class BatchReader:
         """
         stored_bytes = int(options.max_bytes * self._stored_share)  # about `max_bytes` once they are decompressed
         read = await self._reader.read(offset, stored_bytes, options.stable)
-        used_entries = 0  # these two values stay if the conversion fails or is cancelled
+        # If the conversion fails or is cancelled, these two values tell the reader that nothing was used.
+        used_entries = 0
         next_offset = offset
         try:
             await take_turn()  # the conversion is most of a fetch's work
@@ -154,7 +155,10 @@ class BatchReader:
         return True
 
     async def _is_worth_another_step(self, step: _Step, has_room_and_time: bool) -> bool:
-        """Return whether a response that has records should be filled further, after this step."""
+        """Return whether a response that has records should be filled further, after this step.
+
+        `has_room_and_time` says that at least half of a full step would still fit, and `FILL_SECONDS` have not passed.
+        """
         if step.is_full and not step.batches:
             return False  # not even one more entry fits
         if has_room_and_time and _expected_compression(step) > 1:
@@ -179,7 +183,7 @@ class BatchReader:
         marker = control_batch(marker_offset, await self._log.epoch_at(marker_offset))
         if batches and len(marker) > room:  # the next read returns the marker
             return Batches(_covering(batches, records_end), records_end)
-        up_to_marker = _covering(batches, marker_offset)  # the last batch takes the other missing offsets
+        up_to_marker = _covering(batches, marker_offset)  # the last batch now spans the gap before the marker
         return Batches([*up_to_marker, marker], log_end)
 
     async def cover_gap(self, offset: int, end: int) -> bytes:

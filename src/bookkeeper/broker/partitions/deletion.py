@@ -32,7 +32,7 @@ async def delete_records(partition: Partition, requested: int) -> int:
         new_start = max(offset, partition_log.start)  # retention may have advanced it meanwhile
         position = await partition_log.position_at(new_start)
         await _check_subscribers(partition_log, position)
-        # Each of the two steps needs a receipt, from which a restore repeats it. With `frees`, one covers both.
+        # A restore repeats a change from its receipt. `frees` makes this receipt cover the freeing below as well.
         await truncation.truncate(position, offset=new_start, frees=True)
 
     # Then free the space, by deleting the truncated segments. Unlike the first step, this also runs if the log already
@@ -61,7 +61,7 @@ async def _deletion_end(partition: Partition, requested: int) -> int:
 async def _complete_segment_with(partition: Partition, offset: int) -> None:
     """Roll the open segment if it has records before an offset, because only completed ones can be truncated.
 
-    Only the segment's writer can do that. Raises `KafkaError` if that is not this broker.
+    Only the segment's writer can roll it. Raises `KafkaError` if another client is that writer.
     """
     partition_log = partition.log
     if _is_in_open_segment(partition_log, offset) and partition.appender is not None:

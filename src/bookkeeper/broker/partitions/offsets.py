@@ -44,10 +44,11 @@ async def is_out_of_range(partition: Partition, offset: int) -> bool:
 
 
 async def highest_position(partition: Partition) -> int:
-    """Return the highest offset that a consumer can have reached. A new leader sends any consumer beyond it back to it.
+    """Return the highest offset that a consumer can have reached.
 
-    That is the high watermark if this broker has the writer. Otherwise it also counts the records beyond the last add
-    confirmed, which an earlier leader may have served.
+    OffsetForLeaderEpoch reports it as the end of the log, and a consumer that is further ahead rewinds to it. It is the
+    high watermark if this broker has the writer. Otherwise it also counts the records beyond the last add confirmed,
+    which an earlier leader may have served.
     """
     await high_watermark(partition)  # called only to bring `partition.log` up to date
     if partition.appender is None:
@@ -73,8 +74,8 @@ async def first_with_highest_time(partition: Partition) -> TimedOffset | None:
 async def _make_records_searchable(partition: Partition) -> int:
     """Make all acknowledged records visible to stream readers. Return the writer's last txid, or 0 without a writer.
 
-    A search by time uses *txids*: a broker stores the highest timestamp so far as each record's txid. So the result
-    helps to locate the record with the highest timestamp.
+    A *txid* is the number by which a stream can be searched. A broker sets each record's txid to the highest timestamp
+    so far. So the last txid is normally the partition's highest timestamp, and a search for it saves a scan.
     """
     await partition.ready()
     flushed_txid = 0

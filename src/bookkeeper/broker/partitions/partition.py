@@ -52,8 +52,8 @@ class Partition:
         self.admission = Admission(topic, shared.cluster.largest_record)
 
         name = topic.stream(index)
-        # The log caps the epochs of its records at the broker's leader epoch.
-        # It runs its background tasks with `repeat`, which its lower layer cannot import.
+        # The log serves no record with a higher epoch than the broker's record epoch, which `leader_epoch` tracks.
+        # It gets `repeat` as an argument for its background tasks, because `topics` may not import from `broker`.
         # Both the log and `stable` call `changed` when they have changed.
         self.log = PartitionLog(shared.namespace.context, name, shared.cluster.leader_epoch, repeat, self.changed)
         self.reader = BatchReader(shared, self.log)
@@ -155,7 +155,7 @@ class Partition:
     def _retire_after_loss(self) -> None:
         """Take a partition that has lost records out of service, until the next request opens it again.
 
-        The offsets of those records are used again, so what is cached for them is wrong.
+        New records will reuse the offsets of the lost ones, so whatever this object has cached for them is wrong.
         """
         log.warning(
             "%s has lost records below offset %d, and their offsets are used again: reset the consumer groups that "
@@ -220,7 +220,9 @@ class Partition:
         cause = self.writes.cause or self.reads.cause
         if cause:
             return cause
-        return "" if self.end_is_known else self._recovery.cause  # clients wait for a recovery only to learn the end
+        if self.end_is_known:  # clients wait for a recovery only until the end of the log is known
+            return ""
+        return self._recovery.cause
 
     def report_missed(self, offset: int) -> None:
         """Log a fetch of deleted records, at most once a minute."""
@@ -250,8 +252,8 @@ class Partition:
         This first makes sure that no batch of the transaction is still on its way into the log, which the index would
         miss.
 
-        Returns the stamp of the transaction's first record in this partition, and the one after its last. Both are 0 if
-        no record was found.
+        Returns the *stamp* of the transaction's first record in this partition, and the stamp after its last record.
+        Both are 0 if no record was found. A stamp is an offset combined with its epoch, so a restore never reuses it.
         """
         await self.ready()
         appender = self.appender

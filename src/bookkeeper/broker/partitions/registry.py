@@ -78,8 +78,9 @@ class Partitions:
         """Put a partition into service. Raises `KafkaError` unless it exists, and this broker leads it."""
         cluster = self._shared.cluster
         topic = cluster.topics.get(name)
-        # A broker is *active* while it is registered in the metadata store. Otherwise its list of topics may be
-        # outdated, so it calls no partition unknown. It then leads none, and the second check sends the client away.
+        # A broker is *active* while it is registered in the metadata store. An inactive broker's list of topics may
+        # be outdated, so it must not report a partition as unknown. It leads no partition, so the second check tells
+        # the client to look for the leader instead.
         if cluster.active and not _is_open_to_clients(topic, index):
             raise KafkaError(Code.UNKNOWN_TOPIC_OR_PARTITION)
         if topic is None or not cluster.leads(topic, index):
@@ -105,7 +106,8 @@ class Partitions:
             increment = PREFETCH_AFTER
         before = self._cold_writes[topic.id]
         self._cold_writes[topic.id] += increment
-        if before < PREFETCH_AFTER <= before + increment:  # a higher count starts no second prefetch
+        has_just_reached_threshold = before < PREFETCH_AFTER <= before + increment
+        if has_just_reached_threshold:  # further cold writes during this prefetch start no second one
             self._tasks.spawn(self._prefetch_writers(topic), name=f"prefetch {topic.name}")
 
     async def _prefetch_writers(self, topic: Topic) -> None:

@@ -60,7 +60,7 @@ class WriterManager:
         self._is_opening_early = False
         """Whether a writer is wanted although no batch waits for it."""
         self._has_tried_writer = False
-        """Whether this manager has ever begun to open a writer, whose changes the cached log may not show yet."""
+        """Whether this manager has ever begun to open a writer. The cached log may lack that writer's changes."""
         self._needs_transactions = False
         """Whether the next writer must write segments that can hold transactions."""
         self._settings_valid_until = 0.0
@@ -88,8 +88,8 @@ class WriterManager:
         """Queue a batch, and wake the task that opens a writer and appends it. A blocked partition may refuse it."""
         is_queued = self._waiting.add(batch, done)
         if not is_queued:
-            # The partition stays blocked until a writer takes batches, so the retry would be refused too. Hence a
-            # writer must open even if the queue is empty.
+            # The batch was refused because the partition is blocked, and only an open writer can unblock it. So a
+            # writer must open even if the queue is empty. Otherwise the producer's retries could be refused as well.
             self._is_opening_early = True
         self._partition.writer_wanted.set()
         self._batches_arrived.set()
@@ -115,7 +115,8 @@ class WriterManager:
     async def open_early(self) -> None:
         """Have `_run_writer` open a writer before a producer needs it, and wait until that has succeeded or failed.
 
-        Does nothing if a native client wrote the last segment. It would lose its lock for a batch that may never come.
+        Does nothing if the last segment is from a *native* client, which writes the stream without a broker. That
+        client would lose its lock for a batch that may never come.
         """
         partition = self._partition
         with suppress(KafkaError):  # this only saves time, and the first batch asks for a writer again
@@ -160,10 +161,11 @@ class WriterManager:
         # Without batches, a writer is needed only to recover an open segment. If this manager has had a writer, the
         # cached log may still show that writer's segment as open, although it is completed.
         if self._has_tried_writer and not self._expects_batches():
-            # Find out, because needless queueing for the lock would make a deletion of the stream fail.
+            # Reload it, because a needless writer would queue for the lock, which makes a deletion of the stream fail.
             with suppress(StreamNotFoundError):
                 await self._log.refresh()
-        self._partition.writer_wanted.clear()  # last: the caller's check also covers requests made during the reload
+        # Clear the event only now, because the caller's next check also covers any request made during the reload.
+        self._partition.writer_wanted.clear()
 
     def _needs_writer(self) -> bool:
         """Return whether there are batches to append, or another broker's segment to recover."""
@@ -202,17 +204,17 @@ class WriterManager:
             turn.give_up()
 
     async def _load_recovered_state(self, writer: PartitionWriter) -> ProducerTable:
-        """Reload the log as a new writer has recovered it, and return the state of its idempotent producers."""
+        """Reload the log after a new writer's recovery, and return the state of its idempotent producers."""
         recovered_segments = await writer.recovered()  # the newest ones after the recovery, or none if they are unknown
-        await self._log.refresh(recovered_segments)  # they can spare it a listing of the metadata store
+        await self._log.refresh(recovered_segments)  # with these, the log may not need to list the segments again
 
         # Producers that are found by replaying the log count as last used now. The cluster's clock gives a range for
         # the present time, and its upper end keeps them from expiring early.
         now = await writer.clock.bounds()
         producers = await self._partition.stored_producers(now.latest)
 
-        # The log and the producers' state that were just read must not come from a later writer of the stream. There
-        # was none if this writer still owns the stream, and the log ends with the segment that its recovery left.
+        # The log and the producers' state that were just read must not come from a later writer of the stream. No such
+        # writer exists if this one still owns the stream, and the log ends with the segment that its recovery left.
         # Otherwise ask the metadata store: `confirm_ownership` raises if another writer has opened the stream.
         log_matches_writer = bool(recovered_segments) and self._log.ledger_segments[-1:] == recovered_segments[-1:]
         if not (log_matches_writer and writer.is_owner):
@@ -224,7 +226,8 @@ class WriterManager:
         partition = self._partition
         # Tell the writer whether its segments may store producers' batches as they came.
         writer.allow_batches(self._shared.cluster.stores_batches(partition.topic))
-        # Only completed segments can move to the cluster's bucket, so the bookies' disks may limit the open ones' size.
+        # Only completed segments can move from the bookies to the cluster's bucket. If there is a bucket, this limit
+        # makes the writer roll before open segments fill the bookies' disks.
         writer.limit_size(self._shared.bucket.segment_limit)
         appender = Appender(self._shared, writer, self._log, partition.stable, producers, partition.cache_key)
         partition.appender = appender
@@ -268,7 +271,7 @@ class WriterManager:
         partition = self._partition
         partition.appender = None  # further batches wait for the next writer
         self._is_opening_early = False  # `open_early` stops waiting, even if no writer could be opened
-        partition.stable.set_writing(False)  # it must find later transactions in the log, since no appender tells it
+        partition.stable.set_writing(False)  # without an appender, `stable` must search the log for transactions
         if writer is not None and self._is_being_deleted():
             await writer.abort()  # the deletion waits for the lock, and has no use for a completed segment
         elif writer is not None:
@@ -291,8 +294,8 @@ class WriterManager:
         segment, and so a full ensemble of bookies.
         """
         partition = self._partition
-        # A new writer has loaded its stream's policy, but knows nothing of the topic's configs. If there are none, the
-        # first pass can wait, which spares a takeover one metadata read.
+        # A new writer has loaded its stream's policy, but knows nothing of the topic's configs. If the topic has no
+        # configs, the loop need not run at once, which saves a metadata read during a takeover.
         if not partition.topic.configs:
             await self._until_policy_is_due()
         while True:
@@ -321,7 +324,7 @@ class WriterManager:
         while True:
             await self._batches_arrived.wait()
             self._batches_arrived.clear()
-            # The reads below hold only for batches that arrived before them. Later ones wait for the next pass.
+            # What is read below may be outdated for a batch that arrives later, so that batch waits for the next pass.
             batches = self._waiting.batches()
             if await self._detect_outdated_settings(appender, batches):
                 return  # a new writer loads the current settings
@@ -363,8 +366,8 @@ class WriterManager:
     def _append_waiting(self, appender: Appender, batches: list[ProducedBatch], transactions: _Transactions) -> bool:
         """Append or refuse those of these batches that still wait, oldest first. Return whether a new writer is needed.
 
-        One is needed at a batch in a transaction, if this writer's segments cannot hold transactions. That batch and
-        the later ones then stay queued.
+        A new writer is needed if a batch belongs to a transaction, and this writer's segments cannot hold transactions.
+        That batch and the later ones then stay queued.
         """
         queue = self._waiting.queue
         for batch in batches:

@@ -54,7 +54,7 @@ def print_message(message: MessageType, values: Values, *, indent: str = "") -> 
 
 
 def _scalar_text(field: Field, value: Any) -> str:
-    """Format a value that is no nested message: an enum by its identifier, and strings and bytes in quotes."""
+    """Format a value that is not a nested message: an enum by its identifier, and strings and bytes in quotes."""
     if field.kind is Kind.ENUM:
         return next(name for name, number in field.names.items() if number == value)
     if field.kind is Kind.STRING:
@@ -101,7 +101,7 @@ def _to_values(message: MessageType, parsed: Any) -> Values:
 def _library_class(message: MessageType) -> Any:
     """Return the protobuf library's class for a message type.
 
-    The library needs the definitions of all message and enum types that it contains, so they are collected first.
+    The library needs the definitions of all message and enum types within `message`, so they are collected first.
     """
     messages: dict[str, list[FieldSpec]] = {}
     enums: dict[str, Mapping[str, int]] = {}

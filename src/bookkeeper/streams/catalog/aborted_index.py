@@ -105,7 +105,8 @@ class StoredAbortedIndex:
 
         async def update(tx: TreeTransaction) -> None:
             if self._mark_path is not None:
-                # Only saves round trips. The commit also needs the head, to know whether a page's parent exists.
+                # Load all that this transaction reads in one round trip. That includes the index's head, because it is
+                # the parent of the pages, and the commit must know whether it exists.
                 await tx.prefetch([path, self._paths.aborted, self._mark_path])
             node = await tx.get(path)
             data = change(node)

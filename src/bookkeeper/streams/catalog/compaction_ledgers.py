@@ -107,7 +107,7 @@ async def fits_a_rename(tree: RecordTree, paths: LogPaths) -> bool:
     """Return whether a stream has few enough tracking records to be renamed.
 
     A rename can move the segments in steps, but moves all other records in one transaction. The tracking records may
-    fill half of that. The operations below are never committed, and serve only to estimate its size.
+    fill half of that transaction. The operations below are never committed, and serve only to estimate its size.
     """
     record_paths = [record.path for record in await list_tracking_records(tree, paths)]
     nodes = await tree.get_many(record_paths)
@@ -301,7 +301,8 @@ async def _is_deleter_active(tx: TreeTransaction, lock_member: str) -> bool:
     """
     if not lock_member:
         return False
-    # Unlike `get`, `peek` adds no check to the commit. A new deletion changes the directory, which the caller checks.
+    # Unlike `get`, `peek` adds no check to the commit. None is needed: a deletion that starts later writes the
+    # directory, which the caller has read with `get`.
     return await tx.peek(lock_member) is not None
 
 

@@ -7,10 +7,10 @@ Every deletion takes the same steps:
 2. **Delete the records.** The same transaction releases their ledgers (`released_ledgers`).
 3. **Delete the released ledgers**, and then the records that track them.
 
-So no segment ever lacks its ledger, and a crash leaks no ledger. Step 2 fails if a client has entered one of the
-stream's locks, because that directory then has a child, so it never deletes a stream in use. It also deletes the
-truncation mark, whose path has the stream's incarnation. So it cannot hit a later stream of that name, and the
-truncations and changes of settings that are in flight fail.
+So no segment ever lacks its ledger, and a crash leaks no ledger. Step 2 never deletes a stream in use: a client that
+enters one of the stream's locks adds a child to the lock's directory, and deleting that directory then fails. Step 2
+also deletes the truncation mark, whose path has the stream's incarnation. So it cannot hit a later stream of that name,
+and the truncations and changes of settings that are in flight fail.
 
 `LockedDeletion` deletes any stream under its write lock, and repeats the steps for the oldest segments of a long one.
 An *idle* stream needs no lock: it is short, nobody uses it, and step 1 has nothing to do. One transaction deletes many.
@@ -140,7 +140,7 @@ async def _read_segments(tx: TreeTransaction, paths: LogPaths, names: Sequence[s
 
 
 async def _read_contents(tx: TreeTransaction, paths: LogPaths, records: Mapping[str, Node]) -> StreamContents:
-    """Return all that deleting a stream must know. `records` are its records apart from the segments, which this reads.
+    """Read a stream's segments, and combine them with `records`, its other records, which the caller has read.
 
     Raises `StreamError` or `Unsupported` if a record is damaged.
     """
@@ -224,9 +224,10 @@ async def _delete_records(tx: TreeTransaction, stream: StreamContents, ledgers: 
 
 
 async def _delete_subtree(tx: TreeTransaction, stream: StreamContents) -> None:
-    """Delete a stream's root and the records below it. The commit fails if one has changed, apart from a subscriber's.
+    """Delete a stream's root and the records below it. The commit fails if one of them has changed.
 
-    A Spark job stores its subscriber's position without a lock, which must not hold the deletion up.
+    The subscribers' records are exempt from that check. A Spark job stores its subscriber's position without a lock,
+    and those writes must not hold the deletion up.
     """
     for path in stream.record_paths:
         is_subscriber = path.startswith(f"{stream.paths.subscribers}/")
@@ -244,8 +245,8 @@ async def _delete_external_records(tx: TreeTransaction, stream: StreamContents) 
     """
     for path, directory in stream.paths.external_records(stream.incarnation).items():
         exists = await tx.get(path) is not None
-        is_offload_index = directory is layout.OFFLOAD_INDEXES
-        if not (exists and is_offload_index):
+        is_recreated_index = exists and directory is layout.OFFLOAD_INDEXES
+        if not is_recreated_index:
             tx.delete(path)
 
 
@@ -264,7 +265,7 @@ class _Step(NamedTuple):
 
 
 class LockedDeletion:
-    """One call to delete a stream. `lock` is the caller's member of its write lock, which the deletion ends."""
+    """One call to delete a stream. `lock` is the caller's record in the stream's write lock, and is deleted too."""
 
     def __init__(self, tree: RecordTree, paths: LogPaths, ledgers: StreamLedgers, lock: EphemeralNode) -> None:
         self._tree = tree
@@ -272,7 +273,8 @@ class LockedDeletion:
         self._ledgers = ledgers
         self._lock = lock
         self._prepared_ids: set[int] = set()
-        """A ledger is prepared only once. One whose bookies are lost cannot be fenced, but must stay deletable."""
+        """The ledgers for which `_prepare` has run. It runs only once for each, because a ledger whose bookies are lost
+        still looks unprepared afterwards, and must not block the deletion."""
 
     async def check_sole_user(self) -> None:
         """Raise `LockError` if another client uses the stream, or the caller has lost the lock. Changes nothing."""
@@ -300,7 +302,7 @@ class LockedDeletion:
 
     async def _follow_up(self, step: _Step) -> None:
         """Prepare or delete the ledgers that a transaction has returned. At most one of its two lists has any."""
-        # The transaction has changed nothing because of these ledgers. Once they are prepared, the next one can.
+        # These ledgers kept the transaction from deleting anything. Prepare them, so that the next transaction can.
         await gather_bounded(self._prepare, step.unprepared, AT_ONCE)
 
         # The transaction has deleted these ledgers' segments. Delete the ledgers, and then the records that track them.
@@ -345,7 +347,8 @@ class LockedDeletion:
     async def _delete_oldest(self, tx: TreeTransaction, segment_names: Sequence[str], count: int) -> _Step:
         """Delete the `count` oldest segments, or only return those of their ledgers that must be prepared first.
 
-        A page is one record with many segments. If the deleted ones end within a page, a new page gets the rest of it.
+        A page is one record with many segments. If only some of a page's segments are deleted, the others move to a
+        new page.
         """
         names = _names_holding(segment_names, count)
         segments = await _read_segments(tx, self._paths, names)
@@ -540,7 +543,7 @@ async def _may_be_idle(tx: TreeTransaction, paths: LogPaths) -> bool:
 async def _external_records_need_lock(tx: TreeTransaction, paths: LogPaths, incarnation: int) -> bool:
     """Return whether a stream's external records rule out deleting it without its lock."""
     # The mark's path has the incarnation, so a commit that deletes the mark fails if a new stream has taken the name.
-    # If there is no mark, only holding the lock ensures that.
+    # Without a mark, only the lock keeps the deletion from hitting such a new stream.
     lacks_truncation_mark = await tx.peek(paths.truncation(incarnation)) is None
     # Offloaded files and their index are dealt with before the stream's records are deleted, and only under the lock.
     has_offload_index = await tx.peek(paths.offload(incarnation)) is not None

@@ -87,7 +87,7 @@ class RecordedLedgers:
         Raises `MetadataError` and the errors of `create_ledger`.
         """
         ledger = None
-        while ledger is None:  # ends at the first id that no application has chosen for a ledger of its own
+        while ledger is None:  # an application may have chosen the id for a ledger of its own, so try the next
             ledger = await self._create_with_id(await self._ledgers.reserve_id())
         return ledger
 
@@ -139,7 +139,7 @@ class RecordedLedgers:
         """Return the operations that restore a ledger's intent, for the transaction that removes its empty segment.
 
         This is the inverse of `link`. The caller deletes the ledger next, and the intent lets maintenance do so after a
-        crash. The list is empty if an intent is needless or useless.
+        crash. The list is empty if the ledger is gone, has no creator's id, or already has an intent.
         """
         try:
             metadata = await self._ledgers.metadata(ledger_id)

@@ -71,8 +71,8 @@ async def unbind(tree: RecordTree, path: str, *, force: bool = False) -> None:
         if streams and not force:
             raise NamespaceNotEmptyError(f"namespace {path} has streams, such as {streams[0]}: delete them first")
         tx.put(path, b"")
-        # `CLUSTER` has the instance id of the bound cluster. Deleting it lets the namespace be used with another one,
-        # which must not happen while streams still refer to this cluster's ledgers.
+        # `CLUSTER` has the instance id of the bound cluster. Deleting it lets the namespace be used with another
+        # cluster, which must not happen while streams still refer to this cluster's ledgers.
         if not streams:
             tx.delete(layout.CLUSTER.below(path))
 

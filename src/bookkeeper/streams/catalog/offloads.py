@@ -81,7 +81,7 @@ async def add_copy(tree: RecordTree, paths: LogPaths, incarnation: int, copy: Of
         is_segment_truncated = copy.segment.number < mark.before.segment
         if is_segment_truncated:
             raise SegmentTruncatedError(f"stream {paths.name} was truncated during the offload; run it again")
-        # Once a stream has copies, retention may truncate only segments that have one too, or it would leave a gap.
+        # Once a stream has a copy, retention may truncate only segments that have a copy, or it would leave a gap.
         # A run of retention that has already read the index does not know of this copy. Its commit checks the mark's
         # version, so writing the mark again, unchanged, makes that run start over.
         raise_mark_version(tx, mark)

@@ -97,7 +97,7 @@ def _pageable_numbers(names: Sequence[str]) -> list[int]:
 async def _move_into_page(tree: RecordTree, paths: LogPaths, first: int, tx: TreeTransaction) -> bool:
     """Move `PAGE_SEGMENTS` segments from number `first` on into a page, and return whether that was done.
 
-    Nothing is moved if some of them no longer have their own record.
+    Nothing is moved if any of these segments no longer has its own record.
 
     A truncation first stores its position in the truncation mark, and then flags each segment before that position as
     truncated. The page must not lose these flags, although the commit does not check the segments' versions:

@@ -185,7 +185,7 @@ class Receipts:
         # `create_new` returns whether it had to create the record's parent too, which is the period's directory.
         is_first_of_period = await create_new(self._tree, self._record_path(period, ledger_id), data)
         if is_first_of_period:
-            # The caller's change waits for the expiry, so the work is bounded. Expiring two old periods for each new
+            # The caller's change waits for the expiry, so its work is limited. Expiring two old periods for each new
             # period still shrinks a backlog.
             with suppress(TimeoutError):
                 async with asyncio.timeout(EXPIRY_SECONDS):
@@ -224,9 +224,10 @@ class Receipts:
     async def enlist(self, ledger_id: int, creator_id: bytes, *, expired: bool) -> None:
         """Create a receipt's record for an existing ledger, so that `expire` deletes it later. A restore calls this.
 
-        - Not `expired`: a receipt that the restore has found. It joins the current period, and so gets another day.
-        - `expired`: a ledger that the restore would delete, but must keep while garbage collection is suspended. It
-          joins period 0, and so goes in the first expiry after that.
+        - `expired=False` is for a receipt that the restore has found. It joins the current period, and so is kept for
+          another day.
+        - `expired=True` is for a ledger that the restore would delete, but must keep while garbage collection is
+          suspended. It joins period 0, so the first expiry after garbage collection resumes deletes it.
         """
         period = RELEASED_PERIOD if expired else await self._current_period()
         await create_if_missing(self._tree, self._record_path(period, ledger_id), creator_id)
@@ -279,7 +280,10 @@ class Receipts:
         return [period for period in older_than_a_day if period < oldest_needed]
 
     async def _periods_kept_for_backup(self, now_ms: int) -> int:
-        """Return how many past periods a restore of the newest rotating backup would repeat, but at most a week's."""
+        """Return the number of past periods whose receipts a restore of the newest rotating backup would need.
+
+        The result is limited to one week.
+        """
         backups = await read_backup_summary(self._client.context.driver.unwrapped, now_ms)
         if backups.age_seconds is None:  # there is no rotating backup
             return 0
