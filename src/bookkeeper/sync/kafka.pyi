@@ -168,7 +168,7 @@ class QuotaAdmin(Operations):
         request_percentage: float | None = None,
         timeout: float | None = None,
     ) -> None:
-        """Set limits for a user, a client id, or a user's client id. Its limits of other kinds stay."""
+        """Set limits for a user, a client id, or a user's client id. A limit that is not passed stays as it is."""
     def delete(
         self,
         *,

@@ -37,6 +37,8 @@ class Failovers:
         cluster = self._cluster
         await cluster.until(self._has_replaced_a_broker)
         clean_stops = await self._clean_stops.read()
+        if not self._has_replaced_a_broker():  # another one has left meanwhile, and the next call handles both
+            return
         # `departed` collects the registrations that have ended, including this broker's own if it has registered again.
         others = [node for node in cluster.departed.values() if node.id != cluster.node_id]
         cluster.departed.clear()  # so that the next call waits for another departure
