@@ -52,7 +52,7 @@ class Quotas(Operations):
         kind: str | None = None,
         namespace: str = "/streams",
     ) -> None:
-        """Delete the limits that `set` stored with this user and client id, or only that of one kind.
+        """Delete the limits that `set` stored with this user and client id. With a `kind`, delete only that limit.
 
         `kind` is `producer_byte_rate`, `consumer_byte_rate` or `request_percentage`.
         """

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Protocol
 from urllib.parse import parse_qsl
 
@@ -98,6 +99,15 @@ def parse_service_uri(text: str) -> ServiceUri:
     if problem:
         raise wrong(problem)
     return uri
+
+
+@lru_cache
+def is_zookeeper(text: str) -> bool:
+    """Return whether a text is a ZooKeeper address, in any of its spellings."""
+    try:
+        return parse_service_uri(text).scheme == "zk"
+    except ConfigurationError:
+        return False
 
 
 _Wrong = Callable[[str], ConfigurationError]

@@ -299,7 +299,7 @@ class Quotas(Operations):
         namespace: str = "/streams",
         timeout: float | None = None,
     ) -> None:
-        """Delete the limits that `set` stored with this user and client id, or only that of one kind."""
+        """Delete the limits that `set` stored with this user and client id. With a `kind`, delete only that limit."""
 
 class LowLevel(Operations):
     def read_cookie(self, bookie: str, *, timeout: float | None = None) -> bytes:

@@ -177,4 +177,4 @@ class QuotaAdmin(Operations):
         kind: str | None = None,
         timeout: float | None = None,
     ) -> None:
-        """Delete the limits that `set` stored with this user and client id, or only that of one kind."""
+        """Delete the limits that `set` stored with this user and client id. With a `kind`, delete only that limit."""

@@ -168,8 +168,8 @@ class Pipeline:
         `table` is the main one among the keys of `cleaners`, and `streams` are those of the source.
         """
         for written_table, cleaner in cleaners.items():
-            # Delete the files that failed attempts have left. The cleaner may also expire old versions of the table.
-            # It gets `history`, the time for which versions are kept, so that it spares them if this run changes that.
+            # Delete the files of failed attempts. To free space, this also expires old versions, unless this run is
+            # about to change `history`, the time for which versions are kept.
             cleaner.discard_attempts(self.plan.history)
             written_table.configure()  # applies the options that differ from those of the last run
         self._tell_siblings(table)

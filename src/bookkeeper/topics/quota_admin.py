@@ -71,7 +71,7 @@ class QuotaAdmin:
         await self._store.change(changes)
 
     async def delete(self, *, user: str | None = None, client_id: str | None = None, kind: str | None = None) -> None:
-        """Delete the limits that `set` stored with this user and client id, or only that of one kind.
+        """Delete the limits that `set` stored with this user and client id. With a `kind`, delete only that limit.
 
         Raises `NotFoundError` if there are none, and `InvalidQuotaError`.
         """

@@ -11,7 +11,7 @@ from bookkeeper.errors import ConfigurationError
 from bookkeeper.metadata import configured_service_uri, open_driver
 from bookkeeper.metadata.stores.memory import MemoryDriver
 from bookkeeper.metadata.stores.sqlite.driver import SqliteDriver
-from bookkeeper.metadata.uri import parse_service_uri
+from bookkeeper.metadata.uri import is_zookeeper, parse_service_uri
 from bookkeeper.runtime.real import RealRuntime
 
 
@@ -153,3 +153,9 @@ def test_other_pulsar_addresses_are_refused(store):
 def test_a_pulsar_parameter_that_changes_behaviour_is_refused():
     with pytest.raises(ConfigurationError, match="parameter configFilePath"):
         parse_service_uri("metadata-store:zk:a:2181?batchingEnabled=true&configFilePath=tls.conf")
+
+
+def test_every_spelling_of_a_zookeeper_address_is_recognized():
+    spellings = ["zk://a:2181/ledgers", " ZK+hierarchical://a:2181/ledgers", "metadata-store:zk:a:2181"]
+    others = ["etcd://zk:2379/ledgers", "memory://zk", "the metadata store"]
+    assert [each for each in spellings + others if is_zookeeper(each)] == spellings

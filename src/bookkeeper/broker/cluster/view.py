@@ -14,6 +14,7 @@ from typing import NamedTuple
 from ... import Namespace
 from ...metadata.transactions import MAX_ATTEMPTS
 from ...metadata.tree import EphemeralNode
+from ...metadata.uri import is_zookeeper
 from ...runtime.tasks import both, overlapped
 from ...topics.config_table import STORE_BATCHES
 from ...topics.configs import largest_record
@@ -153,8 +154,7 @@ class Cluster:
         configured = topic.configs.get(STORE_BATCHES)
         if configured:
             return configured == "true"
-        uses_zookeeper = self._namespace.client.service_uri.startswith("zk")
-        return not uses_zookeeper
+        return not is_zookeeper(self._namespace.client.service_uri)
 
     # --- leader epochs ---
 

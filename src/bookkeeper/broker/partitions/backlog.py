@@ -75,6 +75,7 @@ class BatchCollector:
         self._finished: list[bytes] = []
         self._finished_bytes = 0
         """The size of the finished batches: before compression for a built one, and as stored for any other."""
+        # These two serve only `stored_share`, the compression ratio.
         self._stored_bytes = 0
         """The size of the entries so far, as the ledger has them."""
         self._decompressed_bytes = 0

@@ -228,6 +228,8 @@ class Publisher:
             marker, _ = await self.load(key.sink)  # the marker now has the segment numbers of all parts
         if marker is None:
             raise StreamConflictError(f"sink {key.sink} was deleted during its publish")
+        if marker.epoch != key.epoch:
+            raise StreamConflictError(f"epoch {key.epoch} is published, but another process has continued {key.sink}")
         return Published(already=False, streams=marker.streams)
 
     def _check_request(self, request: _Request) -> None:
