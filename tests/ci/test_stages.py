@@ -93,6 +93,7 @@ def test_the_quick_stage_reaches_every_package():
     named = {part for prefix in QUICK for part in prefix.split("/")}
     elsewhere = {
         "administration": "tests/simulation/test_admin.py",
+        "ingest": "tests/unit/spark/test_ingest_times.py",
         "namespace": "tests/conformance/test_streams.py",
         "processes": "tests/unit/cli/test_instances.py",
         "restoring": "tests/unit/broker/test_restored_partitions.py",

@@ -18,10 +18,10 @@ from bookkeeper.autorecovery.tiering.status import read_status
 from bookkeeper.bucket import keys
 from bookkeeper.client.client import BookKeeper
 from bookkeeper.config import ServerConfiguration
-from bookkeeper.errors import BookKeeperError
+from bookkeeper.errors import BookKeeperError, BucketUnavailable
 from bookkeeper.metadata.api import MetadataDriver
 from bookkeeper.metadata.cluster_state.tier_config import Tuning
-from bookkeeper.metadata.cluster_state.tier_record import tier_record
+from bookkeeper.metadata.cluster_state.tier_record import needs_upload, tier_record
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.types import BookieId
 
@@ -44,6 +44,16 @@ SETTLE_SECONDS = 200.0
 """Virtual seconds in which a healthy cluster must upload, sweep or recall everything."""
 
 WORKER_SETTINGS = FINAL_SETTINGS | {"auditorPeriodicCheckInterval": 86_400, "auditorLedgerVerificationPercentage": 0}
+
+
+def only_revived_ledgers_wait(sim: Simulation) -> bool:
+    """Whether ledgers wait for an upload, and all are deleted ones that a restore has brought back without entries.
+
+    The maintenance of their namespace deletes them again, but these runs have none.
+    """
+    stored = filter(None, map(sim.metadata.current, sim.metadata.ledger_ids()))
+    waiting = {each.ledger_id for each in stored if needs_upload(each)}
+    return bool(waiting) and waiting <= sim.history.removed
 
 
 class TieredRun:
@@ -171,12 +181,18 @@ class TieredRun:
             self._clone.destroy()
             if self._clone.has_copied_disks:
                 await eventually("the claim fails", partial(self._operate, partial(switching.claim, force=True)))
-        flush = partial(checking.flush, progress=lambda *_: None)
-        await eventually("the uploads do not finish", partial(self._operate, flush))
+        await eventually("the uploads do not finish", self._flush)
         await self._await(self._sweep_problem)
         verification = await self._operate(partial(checking.verify, progress=lambda *_: None))
         if verification.damaged:
             raise Violation(f"uploads stay damaged: {verification.damaged}")
+
+    async def _flush(self) -> None:
+        try:
+            await self._operate(partial(checking.flush, progress=lambda *_: None))
+        except BucketUnavailable:
+            if not only_revived_ledgers_wait(self._sim):
+                raise
 
     async def _sweep_problem(self) -> str | None:
         leftovers = self.checker.leftovers()

@@ -25,8 +25,10 @@ from dataclasses import replace
 from functools import partial
 from itertools import count
 
+from bookkeeper.broker.apis.fetch_collector import READ_SECONDS
 from bookkeeper.broker.errors import Code
 from bookkeeper.broker.network.messages import Message
+from bookkeeper.broker.partitions.partition import Partition
 from bookkeeper.client.client import BookKeeper
 from bookkeeper.errors import BookKeeperError
 from bookkeeper.namespace.namespace import Namespace
@@ -267,12 +269,16 @@ class BrokerWorkload(Preset):
             offsets = {index: at for index, at in enumerate(positions) if self.rng.random() < 0.9}
             served = self.brokers.running[name].partitions.open if name in self.brokers.running else {}
             due = {n for n, at in offsets.items() if (TOPIC, n) in served and served[TOPIC, n].log.end > at}
+            due -= _with_slow_reads({n: served[TOPIC, n] for n in due}, offsets)
+            partitions, sent_at = {n: served[TOPIC, n] for n in due}, asyncio.get_running_loop().time()
             try:
                 results = await session.fetch(offsets)
             except (OSError, RequestFailed):
                 client.reset()
                 continue
-            if due - results.keys():
+            due -= _with_slow_reads(partitions, offsets)
+            may_have_left_reads = asyncio.get_running_loop().time() - sent_at >= READ_SECONDS
+            if due - results.keys() and not may_have_left_reads:
                 raise Violation(f"a fetch session omits records of the partitions {sorted(due - results.keys())}")
             for index, result in results.items():
                 with suppress(RequestFailed):
@@ -513,3 +519,13 @@ class BrokerWorkload(Preset):
                 raise Violation(f"{name} has not released its memory")
         await asyncio.sleep(0.5)
         check_leaks(self.sim.world, self.brokers.names)
+
+
+def _with_slow_reads(partitions: dict[int, Partition], offsets: dict[int, int]) -> set[int]:
+    """Return the partitions whose read at their offset still runs in the background, so that a fetch may omit them."""
+    return {
+        index
+        for index, partition in partitions.items()
+        for (offset, *_), read in partition.slow_reads._slow.items()
+        if offset == offsets[index] and read.result is None
+    }

@@ -276,8 +276,8 @@ async def test_a_worker_that_saw_no_directories_looks_again(cluster: Cluster, mo
         await gate.wait()
         await opens()
 
-    async def search(names: Any) -> Any:
-        found = await searches(names)
+    async def search(*arguments: Any) -> Any:
+        found = await searches(*arguments)
         if not gone.is_set():
             return found
         gone.clear()
