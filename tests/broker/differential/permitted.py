@@ -30,6 +30,9 @@ PERMITTED = [
     ),
     ("Configurations", r"DescribeConfigs 0 .*/message.(downconversion|format|timestamp.difference)[a-z.]* None .*", ""),
     ("Configurations", r".*/configs/(max.decompressed|remote.copy.lag|errors.deadletterqueue)[a-z.]* None .*", ""),
+    # Only the requests of a named user share one connection with its JoinGroup.
+    ("Static members", r"(Sync|Join)Group .*error_code 25 82", r"'group_instance_id': 'b'.*'user': '"),
+    ("Static members", r"Heartbeat .*error_code 25 82", r"'group_instance_id': 'b'.*'user': '"),
     ("Highest timestamp", r"ListOffsets .*error_code 0 deleted", ""),
     ("Several faults", r"Produce .*error_code 32 87", r"\(\w+, None, \d"),
     ("Compression", r"(Produce [3-6]|Fetch \d) .*error_code \d+ 76", ""),
