@@ -379,6 +379,33 @@ async def test_a_debt_outlasts_a_connection_and_ends_with_the_quota(k):
     assert (await produce(await connect(k, "bulk"), bytes(50_000)))["throttle_time_ms"] == 0
 
 
+@pytest.mark.parametrize("new_limit", [None, 1_000_000])
+@simulated()
+async def test_correcting_a_quota_ends_the_pauses_that_it_caused(k, new_limit):
+    await k.create()
+    await set_quota(k, client_id="bulk", producer_byte_rate=10)
+    waiting = await connect(k, "bulk")
+    gone = await connect(k, "bulk")
+    for connection in (waiting, gone):
+        assert (await produce(connection, bytes(50_000)))["throttle_time_ms"] > 3_600_000
+    response = asyncio.ensure_future(produce(waiting, b"a"))
+    produce(gone, b"b", acks=0)
+    gone.transport.close()
+    await set_quota(k, client_id="other", producer_byte_rate=10)
+    await asyncio.sleep(3)
+    assert not response.done()
+    connections = len(broker(k).service.connections)
+
+    if new_limit is None:
+        await k.ns.quotas.delete(client_id="bulk")
+    else:
+        await k.ns.quotas.set(client_id="bulk", producer_byte_rate=new_limit)
+    await asyncio.sleep(3)
+    assert response.done()
+    assert response.result()["throttle_time_ms"] == 0
+    assert len(broker(k).service.connections) == connections - 1
+
+
 @simulated()
 async def test_a_users_quota_covers_all_its_client_ids_from_the_login_on(k, tmp_path):
     async def log_in(user, client_id):

@@ -32,7 +32,7 @@ from ...security.handshake import printable
 from ...security.tls import describe
 from ...security.transport import TlsTransport
 from ..access.authorizer import Access
-from ..clients.accounts import UNAUTHENTICATED, Account, Client
+from ..clients.accounts import UNAUTHENTICATED, Account, Client, Limiters
 from ..config import MIB, Listener
 from ..encoding.codec import ELEMENTS_AT_ONCE, Decoder, LargeMessage
 from ..errors import CloseConnection, Code, KafkaError
@@ -174,6 +174,8 @@ class Connection(asyncio.Protocol):
         """Set while a quota throttles the connection. No request starts meanwhile."""
         self._muted_until = -math.inf
         """When the latest throttling ends, or has ended."""
+        self._muted_by: tuple[Account, Limiters | None] | None = None
+        """The account that caused the latest throttling, and its limiters at that time."""
 
         # The responses.
         self._writable = True
@@ -319,6 +321,7 @@ class Connection(asyncio.Protocol):
 
         There are deadlines for authenticating, for a transfer, for being idle, and for a forced refresh (`_refresh`).
         """
+        self._unmute_if_quota_changed(now)  # also without a socket, because requests may be left
         if self._lost:
             return
         assert self._transport is not None
@@ -577,14 +580,17 @@ class Connection(asyncio.Protocol):
 
     def _account_for(self, client_id: str) -> Account:
         """Return the account for a request with this client id, with the broker's current quotas applied."""
-        service = self._service
         if client_id != self._client_id:
             self._change_account(client_id)
         account = self._account
         assert account is not None
+        self._update_quotas(account)
+        return account
+
+    def _update_quotas(self, account: Account) -> None:
+        service = self._service
         if account.quotas is not service.quotas.current:
             service.accounts.apply_quotas(account, service.quotas.current)
-        return account
 
     def _change_account(self, client_id: str) -> None:
         """Move the connection to the account for this client id, and charge further work to the new account."""
@@ -828,10 +834,23 @@ class Connection(asyncio.Protocol):
             added_seconds = muted_until - max(self._muted_until, now)
             pending.account.throttled_seconds += added_seconds
             self._muted_until = muted_until
+            self._muted_by = pending.account, pending.account.limiters
             if self._unmute_timer is not None:
                 self._unmute_timer.cancel()
             self._unmute_timer = self._service.runtime.call_later(seconds, self._unmute)
         return seconds
+
+    def _unmute_if_quota_changed(self, now: float) -> None:
+        """End a pause whose quota was changed or removed. A limit that was far too low can cause one of many hours."""
+        if self._unmute_timer is None or self._closing:
+            return
+        assert self._muted_by is not None
+        account, limiters = self._muted_by
+        self._update_quotas(account)
+        if account.limiters != limiters:
+            self._unmute_timer.cancel()
+            self._muted_until = now
+            self._unmute()
 
     def _unmute(self) -> None:
         self._unmute_timer = None
