@@ -19,6 +19,9 @@ from .quotas import (
     sort_order,
 )
 
+PRINCIPAL_PREFIX = "User:"
+"""ACLs name a user with this prefix. A quota on such a name would limit nobody."""
+
 
 class ClientQuota(NamedTuple):
     """One limit, which each broker enforces separately. `*` stands for each user or client id without its own quota."""
@@ -67,6 +70,9 @@ class QuotaAdmin:
             raise InvalidQuotaError(f"no limit was given: set at least one of {', '.join(KINDS)}")
         for key, limit in changes.items():
             check_quota(key, limit)
+        if user is not None and user.startswith(PRINCIPAL_PREFIX):
+            name = user.removeprefix(PRINCIPAL_PREFIX)
+            raise InvalidQuotaError(f"unlike an ACL, a quota names its user without {PRINCIPAL_PREFIX!r}: use {name!r}")
         await self._store.change(changes)
 
     async def delete(self, *, user: str | None = None, client_id: str | None = None, kind: str | None = None) -> None:

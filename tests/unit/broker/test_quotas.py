@@ -116,6 +116,8 @@ async def test_invalid_arguments_and_too_many_quotas_are_refused(k, monkeypatch)
     for arguments in {"user": "a"}, {RATE: 1}, {"user": "", RATE: 1}, {"user": "a", RATE: 0}, {"user": "a", RATE: "1"}:
         with pytest.raises(InvalidQuotaError):
             await k.ns.quotas.set(**arguments)
+    with pytest.raises(InvalidQuotaError, match="use 'alice'"):
+        await k.ns.quotas.set(user="User:alice", producer_byte_rate=1)
     monkeypatch.setattr(quotas, "MAX_BYTES", 70)
     await k.ns.quotas.set(user="a", producer_byte_rate=1)
     with pytest.raises(TopicLimitError):
