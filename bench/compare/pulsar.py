@@ -36,54 +36,77 @@ JVM = [
 ]
 
 
-def _java(*words: object) -> list[str]:
+def java_command(*words: object) -> list[str]:
+    """Return the command that runs a class or a source file with Pulsar's jars."""
     return ["java", *JVM, "-cp", f"{maven_jars(f'pulsar-{VERSION}', SOURCES / 'pom.xml')}/*", *map(str, words)]
+
+
+class Broker:
+    """A Pulsar cluster of one broker, whose metadata is at `store`, such as `zk:HOST:PORT`.
+
+    `ledgers` is the bookies' metadata service URI. Without it, they must use `/ledgers` in the same store.
+    """
+
+    def __init__(self, directory: Path, store: str, ledgers: str = "") -> None:
+        self._directory = directory
+        self._store = store
+        self._ledgers = ledgers
+        self._port = free_port(2)
+        self.web_port = self._port + 1
+        self.url = f"pulsar://127.0.0.1:{self._port}"
+
+    def create_cluster(self) -> None:
+        options = {
+            "--cluster": "bench",
+            "--metadata-store": self._store,
+            "--configuration-metadata-store": self._store,
+            "--broker-service-url": self.url,
+            "--web-service-url": f"http://127.0.0.1:{self.web_port}",
+        }
+        if self._ledgers:
+            options["--existing-bk-metadata-service-uri"] = self._ledgers
+        words = (word for option in options.items() for word in option)
+        meter.run_program(java_command("org.apache.pulsar.PulsarClusterMetadataSetup", *words), os.environ)
+
+    def spawn(self, **changes: object) -> Process:
+        """Start the broker with these additional settings. It serves once `is_ready`."""
+        settings = {
+            "clusterName": "bench",
+            "metadataStoreUrl": self._store,
+            "bookkeeperMetadataServiceUri": self._ledgers,
+            "bindAddress": "127.0.0.1",
+            "advertisedAddress": "127.0.0.1",
+            "brokerServicePort": self._port,
+            "webServicePort": self.web_port,
+            "managedLedgerDefaultEnsembleSize": 3,
+            "managedLedgerDefaultWriteQuorum": 3,
+            "managedLedgerDefaultAckQuorum": 2,
+            "loadBalancerOverrideBrokerNicSpeedGbps": 10,  # a virtual machine may report none
+        }
+        conf = write_properties(self._directory / "broker.conf", settings | changes)
+        argv = java_command("org.apache.pulsar.PulsarBrokerStarter", "--broker-conf", conf)
+        return Process(argv, os.environ, self._directory / "pulsar.txt")
+
+    def is_ready(self) -> bool:
+        try:
+            return http(self.web_port, "/admin/v2/brokers/ready") == "ok"
+        except OSError:
+            return False
 
 
 def _start_broker(run: Run, cluster: Cluster) -> tuple[Process, str]:
     """Set up a Pulsar cluster on the bookies' ZooKeeper. Return its broker and service URL."""
-    port, store = free_port(2), f"zk:{cluster.store.server.address}"
-    url = f"pulsar://127.0.0.1:{port}"
-    setup = {
-        "--cluster": "bench",
-        "--metadata-store": store,
-        "--configuration-metadata-store": store,
-        "--existing-bk-metadata-service-uri": cluster.uri,
-        "--broker-service-url": url,
-        "--web-service-url": f"http://127.0.0.1:{port + 1}",
-    }
-    words = (word for option in setup.items() for word in option)
-    meter.run_program(_java("org.apache.pulsar.PulsarClusterMetadataSetup", *words), os.environ)
-    settings = {
-        "clusterName": "bench",
-        "metadataStoreUrl": store,
-        "bookkeeperMetadataServiceUri": cluster.uri,
-        "bindAddress": "127.0.0.1",
-        "advertisedAddress": "127.0.0.1",
-        "brokerServicePort": port,
-        "webServicePort": port + 1,
-        "managedLedgerDefaultEnsembleSize": 3,
-        "managedLedgerDefaultWriteQuorum": 3,
-        "managedLedgerDefaultAckQuorum": 2,
-        "loadBalancerOverrideBrokerNicSpeedGbps": 10,  # a virtual machine may report none
-    }
-    conf = write_properties(cluster.directory / "broker.conf", settings)
-    argv = _java("org.apache.pulsar.PulsarBrokerStarter", "--broker-conf", conf)
-    broker = run.hold(Process(argv, os.environ, cluster.directory / "pulsar.txt"))
-    broker.wait_until(partial(_is_ready, port + 1))
-    return broker, url
-
-
-def _is_ready(port: int) -> bool:
-    try:
-        return http(port, "/admin/v2/brokers/ready") == "ok"
-    except OSError:
-        return False
+    broker = Broker(cluster.directory, f"zk:{cluster.store.server.address}", cluster.uri)
+    broker.create_cluster()
+    process = run.hold(broker.spawn())
+    process.wait_until(broker.is_ready)
+    return process, broker.url
 
 
 def _warm_load(run: Run, cluster: Cluster) -> Callable[..., Figures]:
     broker, url = _start_broker(run, cluster)
-    driver = run.hold(Driver(_java(SOURCES / "PulsarLoad.java", url, TOPICS, MESSAGE_BYTES, WINDOW), os.environ))
+    argv = java_command(SOURCES / "PulsarLoad.java", url, TOPICS, MESSAGE_BYTES, WINDOW)
+    driver = run.hold(Driver(argv, os.environ))
     driver.warm_up(run, f"Pulsar on {cluster.system.name}", "rate")
 
     def totals() -> Figures:
