@@ -21,7 +21,6 @@ from bookkeeper.types import BookieId, LedgerState
 
 from ..planned_faults import PlannedFaults
 from ..simulation import Simulation
-from .tiering import only_revived_ledgers_wait
 
 STRANDED = "a stranded ledger"
 DEPARTED = BookieId("departed:3181")
@@ -100,9 +99,6 @@ class Liveness:
                 == health.unrestored_count
                 for health in snapshot.health.values()
             )
-        if finding.name in ("bucket-failing", "bucket-uploads-overdue"):
-            is_about_ledgers = all(text.startswith("ledger ") for text in snapshot.tier.problems.values())
-            return is_about_ledgers and only_revived_ledgers_wait(self._sim)
         if finding.name == "disk-failed":
             dead = {(cluster.bookie_id(n), root) for n in cluster.names for root in cluster.machine(n).disk.failed}
             return {(bookie, root) for bookie, each in snapshot.health.items() for root in each.substitutes} <= dead

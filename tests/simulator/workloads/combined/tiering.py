@@ -23,6 +23,7 @@ from bookkeeper.metadata.api import MetadataDriver
 from bookkeeper.metadata.cluster_state.tier_config import Tuning
 from bookkeeper.metadata.cluster_state.tier_record import needs_upload, tier_record
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
+from bookkeeper.metadata.update import remove_ledger
 from bookkeeper.types import BookieId
 
 from ...checkers.history import Violation
@@ -44,16 +45,6 @@ SETTLE_SECONDS = 200.0
 """Virtual seconds in which a healthy cluster must upload, sweep or recall everything."""
 
 WORKER_SETTINGS = FINAL_SETTINGS | {"auditorPeriodicCheckInterval": 86_400, "auditorLedgerVerificationPercentage": 0}
-
-
-def only_revived_ledgers_wait(sim: Simulation) -> bool:
-    """Whether ledgers wait for an upload, and all are deleted ones that a restore has brought back without entries.
-
-    The maintenance of their namespace deletes them again, but these runs have none.
-    """
-    stored = filter(None, map(sim.metadata.current, sim.metadata.ledger_ids()))
-    waiting = {each.ledger_id for each in stored if needs_upload(each)}
-    return bool(waiting) and waiting <= sim.history.removed
 
 
 class TieredRun:
@@ -191,8 +182,18 @@ class TieredRun:
         try:
             await self._operate(partial(checking.flush, progress=lambda *_: None))
         except BucketUnavailable:
-            if not only_revived_ledgers_wait(self._sim):
-                raise
+            await self._operate(self._delete_revived)
+            raise
+
+    async def _delete_revived(self, driver: MetadataDriver, _: BookKeeper) -> None:
+        """Delete the deleted ledgers that a restore has brought back without entries, so that they cannot be uploaded.
+
+        In a real cluster, the maintenance of their namespace or the operator does that.
+        """
+        for ledger_id in sorted(self._sim.history.removed):
+            metadata = self._sim.metadata.current(ledger_id)
+            if metadata is not None and needs_upload(metadata):
+                await remove_ledger(driver.ledgers, ledger_id, needs_upload)
 
     async def _sweep_problem(self) -> str | None:
         leftovers = self.checker.leftovers()
