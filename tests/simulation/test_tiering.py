@@ -482,6 +482,24 @@ def test_disabling_brings_everything_back_and_the_bucket_can_be_enabled_again():
     play(scenario)
 
 
+def test_disabling_brings_back_a_ledger_that_the_bookies_had_deleted_before_a_restore():
+    async def scenario(s):
+        site = await Site.enabled(s, replace(TUNING, sweep_seconds=3600))
+        (ledger,) = await site.evicted()
+        backup = await site.back_up()
+        await site.delete(ledger)
+        await s.until(lambda: s.cluster.bookies["b1"].parts.ledgers.remembers_fence(ledger.id))
+        await site.restore(backup)
+        await site.start_worker()
+        await site.until_status(lambda status: not status.importing)
+        await site.run(begin_disabling)
+        await site.until_status(lambda status: status.state == "disabled")
+        assert await site.local_copies(ledger) == 3
+        assert s.cluster.bookies["b1"].storage.is_fenced(ledger.id)
+
+    play(scenario, settings={"gcWaitTime": 5000})
+
+
 def test_disabling_waits_for_a_bucket_that_is_down_unless_it_is_abandoned():
     async def scenario(s):
         site = await Site.enabled(s)

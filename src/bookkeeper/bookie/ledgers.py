@@ -283,6 +283,15 @@ class LedgerTable:
         else:
             self._remember(ledger_id, seconds)
 
+    def revive(self, ledger_id: int, key: bytes) -> None:
+        """Store a deleted ledger again as a fenced one, because a restore has brought it back and repair must copy it.
+
+        `deleted_fences` still has the id, so the fence outlasts a crash.
+        """
+        if self._deleted.pop(ledger_id, None) is not None:
+            self._storage.set_master_key(ledger_id, key)
+            self.fence_orphan(ledger_id)
+
     def _remember(self, ledger_id: int, seconds: float) -> None:
         self._deleted[ledger_id] = self._runtime.now() + seconds
         while len(self._deleted) > MAX_FENCED_AND_DELETED:

@@ -33,6 +33,7 @@ from ...protocol import messages as m
 from ...protocol.availability import encode_all_except
 from ...protocol.batches import ReadBatch
 from ...protocol.codec import encode_read_responses
+from ...protocol.digest import master_key
 from ...protocol.messages import Flags, Status
 from ...protocol.stripe import EVERY_ENTRY
 from ...runtime import Workers
@@ -100,6 +101,7 @@ class ColdReads:
         self._now = context.runtime.now
         self._config = context.config
         self._storage = context.storage
+        self._ledgers = context.ledgers
         self._stats = context.stats
         self._records = context.tier_records
         self._downloads = context.downloads
@@ -235,6 +237,8 @@ class ColdReads:
         ledger = group.ledger
         if ledger is None or not is_tiered(ledger.metadata):
             await self._records.await_eviction(group.ledger_id)
+            if ledger is not None:
+                self._ledgers.revive(group.ledger_id, master_key(ledger.metadata.password or b""))
             self._read_locally(connection, call)
             return
         count = ledger.metadata.last_entry_id + 1
