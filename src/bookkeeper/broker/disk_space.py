@@ -139,10 +139,11 @@ class DiskSpace:
         headroom = self._headroom()
         if headroom < self._room.margin:
             return True  # topics may be refused, and only a measurement finds that space was freed
-        if not self._unmeasured:
-            return False  # this broker has accepted nothing that the last measurement lacks
         is_near_margin = headroom < 2 * self._room.margin
         is_outdated = self._runtime.now() >= self._measured_at + REMEASURE_SECONDS
+        if not self._unmeasured:
+            # Space may be freed while this broker is idle. An old figure near the margin would refuse its next batches.
+            return is_near_margin and is_outdated
         return is_near_margin or is_outdated
 
     def _update_averages(self) -> None:

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from bookkeeper.broker.disk_space import REMEASURE_SECONDS, DiskSpace
 from bookkeeper.broker.errors import Code
 from bookkeeper.errors import BookKeeperError
 from bookkeeper.topics.reports import BrokerReports
@@ -166,3 +167,17 @@ async def test_no_topic_is_refused_while_two_machines_have_room(k, names, code):
     await k.create(), await k.create("small")
     await fill(k, ALMOST_FULL, names)
     assert (await grow(k, 15))[0] is code
+
+
+@simulated()
+async def test_an_idle_broker_notices_space_that_was_freed_near_the_margin(k):
+    """Eviction frees space while the producers pause, so their next batches must not meet the old measurement."""
+    space = DiskSpace(k.ns.client, in_flight=lambda: 0, brokers=lambda: 1)
+    capacity = (await k.sim.cluster.bookies["b1"].parts.disks.total_and_usable())[0]
+    await fill(k, 0.11)
+    assert space.refusal("t", 1) is None
+    await space.check()
+    await fill(k, 0.5)
+    await asyncio.sleep(REMEASURE_SECONDS)
+    await space.check()
+    assert [space.refusal("t", capacity // 100) for _ in range(2)] == [None, None]
