@@ -105,6 +105,7 @@ nav:
       - docs/operate/retention.md
       - docs/operate/object-storage.md
       - docs/operate/disable-tiering.md
+      - docs/operate/erase.md
       - docs/operate/quotas.md
       - docs/operate/monitoring.md
       - docs/operate/console.md
