@@ -120,9 +120,11 @@ class Process:
         """Raises RuntimeError if the process exits first."""
 
         def check() -> object:
-            if (code := self._process.poll()) is not None:
+            code = self._process.poll()
+            is_ready = ready()
+            if code is not None and not (code == 0 and is_ready):
                 raise RuntimeError(f"the server of {self._log} exited with {code}: {self.output()[-2000:]}")
-            return ready()
+            return is_ready
 
         wait_until(check, f"the server of {self._log} is ready", START_SECONDS)
 
