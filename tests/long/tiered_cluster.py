@@ -42,7 +42,6 @@ COMPACTED, ERASED, LARGE = "prices", "patients", ("clicks", "orders")
 VALUE_BYTES, PRICE_KEYS = 20_000, 100
 SECRET = b"diagnosis of patient "
 EARLIEST_LOCAL, LATEST_TIERED = -4, -5
-ERASING = "--set", "journalMaxBackups=0", "--set", "majorCompactionThreshold=1"
 PATIENCE = 300
 
 
@@ -328,6 +327,7 @@ def secret_files(machine):
 
 
 async def await_two_sweeps(site):
+    """Shorten the day, which is also the period at which the bookies erase their files."""
     async with bookkeeper.connect_admin(profile=site.root / "operator.profile") as admin:
         driver = admin.client.context.driver.unwrapped
         config = await stored_config(driver)
@@ -340,6 +340,7 @@ async def await_two_sweeps(site):
 
         await tune(driver, sweep_seconds=10, head_seconds=5)
         await until(has_swept_twice, "two sweeps")
+        await until(lambda: not any(map(secret_files, site.cluster.machines)), "the bookies' erasure", interval=5)
         await tune(driver, sweep_seconds=usual.sweep_seconds, head_seconds=usual.head_seconds)
 
 
@@ -369,13 +370,7 @@ async def erase(site):
 
     await await_two_sweeps(site)
     assert [*secret_objects(site)] == []
-    site.note("no object has a value of the deleted topic")
-
-    for machine in site.cluster.machines:
-        await site.restart(machine, *ERASING)
-    await collect_garbage(site)
-    assert [secret_files(each) for each in site.cluster.machines] == [[], [], []]
-    site.note("no file of a node has one")
+    site.note("no object and no file has a value of the deleted topic")
 
 
 # --- disabling ---

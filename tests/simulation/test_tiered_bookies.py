@@ -335,6 +335,44 @@ def test_a_list_omits_the_entries_that_an_eviction_in_progress_drops(monkeypatch
     Tiered(1).play(script)
 
 
+@pytest.mark.parametrize("engine", [DB, SORTED])
+@pytest.mark.parametrize("restarts", [False, True])
+def test_ti_10_no_file_has_a_deleted_ledgers_entries_after_a_period(engine, restarts):
+    """The deleted ledger is too small a part of its entry log for any compaction."""
+    secret, period = b"to be erased", 30
+
+    def files_with_secret(s):
+        disks = (s.cluster.machine(name).disk for name in s.cluster.names)
+        return [path for disk in disks for path, inode in disk.names.items() if secret in inode.seen]
+
+    async def write_secret(s):
+        async with await s.bk.create_ledger(ensemble_size=3, write_quorum=3, ack_quorum=3) as writer:
+            await writer.append(secret)
+        return writer.id
+
+    async def script(s):
+        kept = [await s.write()]
+        deleted = await s.do(write_secret(s))
+        kept.append(await s.write())
+        for name in s.cluster.names:
+            await s.on(name, s.cluster.bookies[name].storage.flush())
+        assert {path.rpartition(".")[2] for path in files_with_secret(s)} == {"txn", "log"}
+        await s.do(s.bk.delete_ledger(deleted))
+        for name in s.cluster.names * 2 if restarts else ():
+            await asyncio.sleep(period / 5)
+            await s.cluster.stop_bookie(name)
+            assert await s.cluster.start_bookie(name)
+        await asyncio.sleep(10 if restarts else period + 10)
+        assert files_with_secret(s) == []
+        assert [len(s.holders(ledger_id)) for ledger_id in kept] == [3, 3]
+        s.bucket.faults.is_down = True
+        assert [await s.read_all(ledger_id) for ledger_id in kept] == [CONTENTS, CONTENTS]
+
+    settings = {"ledgerStorageClass": engine, "gcWaitTime": 3000, "logSizeLimit": 1 << 20}
+    settings |= {"majorCompactionInterval": 86_400, "minorCompactionInterval": 3600, "journalMaxBackups": 5}
+    Tiered(tuning=replace(KEEPING, sweep_seconds=period), settings=settings).play(script)
+
+
 def test_a_bookie_takes_several_times_the_size_of_its_disk():
     async def script(s):
         bookie = s.cluster.bookies["b1"]

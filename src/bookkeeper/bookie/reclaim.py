@@ -5,6 +5,8 @@ After each disk check and checkpoint:
 - The less space is left, the sooner the next check and the next flush come.
 - A journal on a disk that is short of space starts a new file, and deletes the older ones once they are checkpointed.
 - Garbage collection becomes urgent while a disk with entry logs or indexes is full.
+
+The daily erasure of a cluster with a bucket also has every journal start a new file, and delete the older ones.
 """
 
 from __future__ import annotations
@@ -53,11 +55,17 @@ class SpaceReclaimer:
         self._storage = storage
         self._wanted = asyncio.Event()
         self._requested: dict[str, int] = {}  # the newest file of each journal for which a checkpoint was requested
+        self._is_emptying_wanted = False
+        self._first_kept: dict[str, int] = {}  # of each journal that is being emptied, the oldest file that stays
 
     async def drop_backups(self) -> None:
         """Delete checkpointed journal files on disks that are short of space. Works before the storage is opened."""
         for root, journal in self._journals.items():
-            if self._is_short(root):
+            first_kept = self._first_kept.get(root)
+            can_empty = first_kept is not None and journal.retention.persisted.journal_id >= first_kept
+            if can_empty:
+                del self._first_kept[root]
+            if can_empty or self._is_short(root):
                 try:
                     await journal.drop_backups()
                 except OSError as error:
@@ -69,6 +77,8 @@ class SpaceReclaimer:
         self._disks.flush_blocked = lambda: self._checkpointer.blocked
         self._disks.add_listener(self._on_disks)
         self._checkpointer.on_complete = self._wanted.set
+        assert self._storage.garbage_collector is not None
+        self._storage.garbage_collector.erasure.empty_journals = self._empty_soon
         while True:
             await self._wanted.wait()
             self._wanted.clear()
@@ -76,6 +86,21 @@ class SpaceReclaimer:
             for root, journal in self._journals.items():
                 if self._is_short(root):
                     await self._roll(root, journal)
+            if self._is_emptying_wanted:
+                await self._begin_emptying()
+
+    def _empty_soon(self) -> None:
+        self._is_emptying_wanted = True
+        self._wanted.set()
+
+    async def _begin_emptying(self) -> None:
+        """Start new journal files. `drop_backups` deletes the older ones after the checkpoint that this requests."""
+        self._is_emptying_wanted = False
+        for root, journal in self._journals.items():
+            if (usage := self._disks.journals.usage.get(root)) is not None:
+                await journal.roll_if_larger(0, usage.usable)
+                self._first_kept[root] = journal.mark().journal_id
+        self._checkpointer.request()
 
     def _on_disks(self, verdict: DiskVerdict) -> None:
         if verdict.failed is not None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from contextlib import suppress
 
 from ...errors import BucketUnavailable, MetadataError, text_of
@@ -55,12 +56,21 @@ class TierService:
         is_enabled = config is not None and config.state is TierState.ENABLED  # a claim needs that, and a recall writes
         is_taken_over = is_enabled and config is not None and config.ownership is Ownership.TAKEN_OVER
         self._parts.state.on_takeover(TAKEN_OVER if is_taken_over else None)
+        self._schedule_erasure(config)
         self._report_is_due.set()
         if config is not None and not self._is_working and not scope.closed:
             self._is_working = True
             scope.spawn(self._keep_reporting(), name="report on the bucket")
             scope.spawn(self._keep_checking_access(), name="access to the bucket")
             scope.spawn(self._rounds.run(), name="evictions")
+
+    def _schedule_erasure(self, config: TierConfig | None) -> None:
+        collector = self._parts.storage.garbage_collector
+        assert collector is not None
+        if config is not None and config.state is TierState.CHECKING:  # until a day later, the logs are still in use
+            collector.erasure.last = self._parts.runtime.now()
+        is_enabled = config is not None and config.state is TierState.ENABLED
+        collector.erase_every(self._link.tuning.sweep_seconds if is_enabled else math.inf)
 
     # --- the report ---
 

@@ -9,6 +9,7 @@ One collector serves all partitions. A pass runs every `gcWaitTime`:
    (`punching`), or else copy their live entries and delete them. This can take days, so steps 1 and 2 are repeated
    between logs every `gcWaitTime`.
 4. In a major compaction, copy the logs that are mostly holes, so that the number of files follows the live data.
+5. With a bucket, once a day, copy every log that has any garbage, so that no byte of a deleted ledger stays.
 
 A rewritten entry leaves a superseded copy, which is garbage although its ledger is live. Finding those takes a scan, so
 a log is scanned only if they could bring it below the threshold, and rescanned only after another rewrite.
@@ -53,7 +54,7 @@ from .by_index import move_by_index
 from .hours import CompactionHours
 from .ledgers import LedgerCollector
 from .pointers import LogPointers
-from .policy import IndexCompaction, LogCompaction, Pressure
+from .policy import Erasure, IndexCompaction, LogCompaction, Pressure
 from .punching import HolePuncher
 from .schedule import Periodic, Schedule
 from .stepwise import empty_log
@@ -164,7 +165,13 @@ class GarbageCollector:
         self.minor = LogCompaction.minor(configuration, now)
         self.major = LogCompaction.major(configuration, now)
         self.indexes = IndexCompaction(runtime, configuration, directories)
-        periodic: dict[str, Periodic] = {"minor": self.minor, "major": self.major, "index": self.indexes}
+        self.erasure = Erasure(now)
+        periodic: dict[str, Periodic] = {
+            "minor": self.minor,
+            "major": self.major,
+            "index": self.indexes,
+            "erasure": self.erasure,
+        }
         if ledgers is not None:
             periodic["overreplicated"] = ledgers
             ledgers.free_logs = self._free_logs
@@ -231,6 +238,12 @@ class GarbageCollector:
             self._wanted.set()
         self._pressure = pressure
 
+    def erase_every(self, seconds: float) -> None:
+        """Set the interval at which all bytes of deleted ledgers are removed. Infinity turns that off."""
+        if seconds < min(self.erasure.interval, self._configuration.gcWaitTime / 1000):
+            self._wanted.set()
+        self.erasure.interval = seconds
+
     def compact_indexes(self, paths: Collection[str]) -> None:
         """Start a garbage collection pass now that also compacts the entry location indexes of these directories."""
         self.indexes.want(paths)
@@ -256,7 +269,7 @@ class GarbageCollector:
         await self._schedule.load(self._worker)
         while True:
             await self._schedule.save(self._worker)
-            pause = self._configuration.gcWaitTime / 1000
+            pause = min(self._configuration.gcWaitTime / 1000, self.erasure.interval)
             if self._pressure >= Pressure.URGENT:
                 pause = min(pause, urgent_pause)
             with contextlib.suppress(TimeoutError):  # the usual case: the interval has passed
@@ -308,6 +321,8 @@ class GarbageCollector:
             if urgent:
                 await self._compact_urgently()
             await self.indexes.run(self._worker, periodic=not self.outside_hours)
+            if self._runtime.now() - self.erasure.last >= self.erasure.interval:
+                await self._erase()
         finally:
             if self._forced is forced:
                 self._forced = None
@@ -630,6 +645,42 @@ class GarbageCollector:
                         await self._compact(number, directory, log_id, apart)
             if sparse:
                 await directory.close_survivors_log()
+
+    async def _erase(self) -> None:
+        """Remove all bytes of the ledgers that are deleted or evicted by now. If this is cut short, it stays due.
+
+        Few entries have to be copied, because eviction empties most logs within a day.
+        """
+        began = self._runtime.now()
+        if self._erasure_must_wait():
+            return
+        self.erasure.empty_journals()
+        async with self._turn:
+            for directory in self._directories:
+                await directory.flush()
+                if directory.unknown([*await directory.active_sizes()]):
+                    await directory.close_log()
+        await self._free_logs()
+
+        for number, directory in enumerate(self._directories):
+            uses = self._uses[number]
+            unclean = sorted(log_id for log_id, use in uses.items() if use.has_garbage)
+            apart = sum(uses[log_id].live for log_id in unclean) >= APART_SHARE * self._configuration.logSizeLimit
+            for log_id in unclean:
+                if self._reclaim_is_due:
+                    await self._reclaim()
+                if self._erasure_must_wait():
+                    return
+                async with self._turn:
+                    if log_id in uses:
+                        await self._compact(number, directory, log_id, apart)
+            await directory.close_survivors_log()
+        self.erasure.last = began
+
+    def _erasure_must_wait(self) -> bool:
+        """Erasure follows the operator's limits on major compaction, and gives way to work that frees more space."""
+        is_allowed = self.major.enabled and not self.major.held and not self.outside_hours
+        return not is_allowed or self._pressure >= Pressure.URGENT or self._is_compaction_wanted
 
     async def _has_room(self, directory: Partition, use: LogUsage) -> bool:
         """Whether all of a log's live entries can be copied before any of its space is freed."""

@@ -6,7 +6,8 @@ Indexes are compacted every `entryLocationCompactionInterval`, and when an opera
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+import math
+from collections.abc import Callable, Collection, Sequence
 from enum import IntEnum
 from typing import Protocol
 
@@ -68,6 +69,17 @@ class LogCompaction:
         if forced and allow_when_disabled and 0 < self.threshold < 1:
             return True
         return self.enabled and (forced or now - self.last > self.interval)
+
+
+class Erasure:
+    """The schedule on which a bookie with a bucket removes every byte of deleted ledgers (spec tiering §10.4)."""
+
+    def __init__(self, now: float) -> None:
+        self.interval = math.inf
+        """In seconds. It is infinite without a bucket."""
+        self.last = now
+        self.empty_journals: Callable[[], None] = lambda: None
+        """Has the journals drop their present records soon."""
 
 
 class HasIndex(Protocol):

@@ -52,6 +52,11 @@ class LogUsage:
             return self.live < threshold * self.total
         return self.live < threshold * self.live_when_punched
 
+    @property
+    def has_garbage(self) -> bool:
+        """Whether the log may have bytes of records that are not in use. Holes leave some at their edges."""
+        return self.live < self.total or self.freed > 0
+
     def is_sparse(self, share: float) -> bool:
         """Whether the log has holes, and its live bytes are below this share of its length."""
         return self.freed > 0 and self.live < share * (self.total + self.freed)
