@@ -51,7 +51,9 @@ LIMIT_SECONDS = 900.0
 APPEND_PAUSE_SECONDS = 0.005
 VOLUME_MB = 1024
 
-SETTINGS = {"httpServerEnabled": "true"}
+FLUSH_SECONDS = 2
+"""Short, so that the cost of storing the entries is over before that of their upload is measured."""
+SETTINGS = {"httpServerEnabled": "true", "flushInterval": str(FLUSH_SECONDS * 1000)}
 
 
 class Backlog(NamedTuple):
@@ -216,7 +218,6 @@ def upload(run: Run) -> None:
         tiered.admin.tier.flush()
         for _ in range(run.results.pairs(row), run.options.pairs):
             with _open_ledgers(cluster.uri, entries):
-                meter.wait_idle()
                 began, worker_before, bookies_before = time.perf_counter(), meter.cpu_seconds(worker.pid), cluster.cpu()
             tiered.admin.tier.flush()
             figures = {
@@ -234,6 +235,8 @@ def _open_ledgers(uri: str, entries: int) -> Iterator[None]:
         for _ in range(LEDGERS):
             writer = writers.enter_context(client.create_ledger(write_quorum=3, ack_quorum=3))
             writer.append_many([_value() for _ in range(entries)])
+        time.sleep(FLUSH_SECONDS)
+        meter.wait_idle()
         yield
 
 
@@ -250,9 +253,21 @@ async def _append_until(uri: str, has_ended: Callable[[], bool]) -> Figures:
 
 
 def appends(run: Run) -> None:
-    """The target is 1.5 times the p99 without. The busy side ends as soon as the uploads or the replay do."""
+    """The target is 1.5 times the p99 without. The busy side ends as soon as the uploads or the replay do.
+
+    A replay from the disks shows how much of the delay any full-speed consumer causes on these cores.
+    """
     tiered, backlog, _ = _evicted_backlog(run, 12)
     cluster = tiered.cluster
+    local = run.hold(Cluster(OURS, run.directory() / "cluster", 3, "etcd", **SETTINGS))
+    _fill(local, backlog)
+
+    def during_local_replay() -> Figures:
+        with _without_caches(local) as (_, servers), ThreadPoolExecutor(1) as threads:
+            load = threads.submit(_consume, servers, backlog)
+            figures = asyncio.run(_append_until(local.uri, load.done))
+            load.result()
+        return figures
 
     def quiet() -> Figures:
         end = time.monotonic() + run.options.seconds
@@ -261,14 +276,15 @@ def appends(run: Run) -> None:
     def busy() -> Figures:
         with _without_caches(cluster) as (_, servers), tiered.autorecovery(), ThreadPoolExecutor(2) as threads:
             with _open_ledgers(cluster.uri, run.scaled(LEDGER_ENTRIES)):
-                meter.wait_idle()
+                pass
             loads = [threads.submit(_consume, servers, backlog), threads.submit(tiered.admin.tier.flush)]
             figures = asyncio.run(_append_until(cluster.uri, lambda: any(load.done() for load in loads)))
             for load in loads:
                 load.result()
         return figures
 
-    run.compare("Appends", {"during uploads and a cold replay": busy, "without": quiet})
+    sides = {"during uploads and a cold replay": busy, "without": quiet, "during a local replay": during_local_replay}
+    run.compare("Appends", sides)
 
 
 def replacement(run: Run) -> None:
