@@ -207,6 +207,7 @@ nav:
       - docs/performance/ledgers.md
       - docs/performance/broker.md
       - docs/performance/nodes.md
+      - docs/performance/tiering.md
       - docs/performance/tables.md
       - docs/performance/size.md
       - docs/performance/methods.md
