@@ -41,8 +41,9 @@ T = TypeVar("T")
 
 URL = "s3://simulated/cluster"
 OPERATOR = "tier-operator"
-SETTLE_SECONDS = 200.0
-"""Virtual seconds in which a healthy cluster must upload, sweep or recall everything."""
+SETTLE_SECONDS = 400.0
+"""Virtual seconds in which a healthy cluster must upload, sweep or recall everything. After a sweep that has waited
+30 s for a silent bucket, the leader pauses ten times as long."""
 
 WORKER_SETTINGS = FINAL_SETTINGS | {"auditorPeriodicCheckInterval": 86_400, "auditorLedgerVerificationPercentage": 0}
 
@@ -170,7 +171,8 @@ class TieredRun:
         if self._clone is not None:
             await asyncio.sleep(4 * self._tuning.sweep_seconds)
             self._clone.destroy()
-            if self._clone.has_copied_disks:
+            await asyncio.sleep(1)  # for its last request
+            if self._clone.has_copied_disks or keys.contested_key(1) in self.checker.bucket.objects:
                 await eventually("the claim fails", partial(self._operate, partial(switching.claim, force=True)))
         await eventually("the uploads do not finish", self._flush)
         await self._await(self._sweep_problem)
