@@ -2,6 +2,7 @@
 
 from bookkeeper.autorecovery.space import Space
 from bookkeeper.bookie.repair.log_checks import LogChecks
+from bookkeeper.bookie.repair.scrubber import Scrubber
 from bookkeeper.bookie.repair.unnoticed import UnnoticedGaps
 from bookkeeper.bookie.returned_disks import TakeBacks
 from bookkeeper.bookie.storage.storage import LedgerStorage
@@ -9,7 +10,7 @@ from tests.simulator.faults.lasting import BAD_SECTOR, BOOKIE_AWAY, DISK_AWAY, M
 from tests.simulator.workloads.production.configuration import MOVE_PARTLY
 from tests.support.substitutes import substitute_regardless
 
-from .registry import mutation
+from .registry import mutation, returning
 from .searches import Seeds
 
 
@@ -35,6 +36,8 @@ def repair_ignores_space(monkeypatch):
 
 @mutation(runs_with(BAD_SECTOR, violation="cannot serve"), runs_with(MOVE_PARTLY, violation="cannot serve"))
 def unreadable_entries_are_not_reported(monkeypatch):
+    """The scrubber goes too, because it finds a bad sector by itself."""
+    monkeypatch.setattr(Scrubber, "run", returning(None))
     monkeypatch.setattr(LogChecks, "start", lambda *_: None)
     monkeypatch.setattr(LedgerStorage, "set_damage_listener", lambda *_: None)
 
