@@ -24,7 +24,7 @@ from tests.simulator.faults.data_loss import FORMAT
 from tests.simulator.faults.machines import SKEW_MACHINE
 from tests.simulator.faults.outages import BRIEF_OUTAGE, FAIL_JOURNAL, LONG_OUTAGE
 
-from .registry import mutation
+from .registry import Stage, mutation
 from .searches import Seeds
 
 
@@ -83,9 +83,12 @@ def moves_verify_only_the_ends(monkeypatch):
     monkeypatch.setattr(Repair, "mover", unconfirmed)
 
 
-@mutation(runs_where(lambda run: run.restores and "recoverers" in run.programs))
+@mutation(runs_where(lambda run: run.restores and "recoverers" in run.programs), stage=Stage.RARE)
 def dropped_copies_leave_no_trace(monkeypatch):
-    """A bookie denies the entries that it dropped, also after a restore has reopened the ledger."""
+    """A bookie denies the entries that it dropped, also after a restore has reopened the ledger.
+
+    `tests/simulation/test_moves.py` catches it with a script.
+    """
 
     async def only_closed(self, ledger_id):
         if await self._status(ledger_id) is _Status.UNLISTED_CLOSED:
@@ -139,8 +142,10 @@ def every_ledger_in_limbo_counts_as_lost(monkeypatch):
     monkeypatch.setattr(Refill, "_precautions", property(lambda _: set(), lambda *_: None), raising=False)
 
 
-@mutation(runs_where(lambda run: run.restores and "stream writers" in run.programs))
+@mutation(runs_where(lambda run: run.restores and "stream writers" in run.programs), stage=Stage.RARE)
 def restored_rolls_are_not_numbered(monkeypatch):
+    """`tests/unit/streams/test_unfinished_roll.py` catches it with a directed test."""
+
     async def from_the_list(self, _segments, segment):
         return numbered(await self.segments(), segment)
 

@@ -18,6 +18,7 @@ from bookkeeper.streams.segments import abandoned
 from bookkeeper.streams.segments.named import NamedSegments
 from bookkeeper.streams.stream import Stream
 from bookkeeper.topics.offsets import stream_offsets
+from tests.mutations.registry import mutated
 from tests.support.fake_bookie import FakeLedger
 
 
@@ -191,3 +192,10 @@ async def test_a_closed_ledger_is_not_lost_while_its_last_copy_is_down(ns, booki
             del bookie.ledgers[segments[1].ledger_id]
         with pytest.raises(BKError):
             await history.numbered(segments, segments[2])
+
+
+async def test_the_list_alone_gives_the_second_wrong_sequence_ids(ns):
+    async with two_open_segments(ns):
+        assert (await ns.last("a")).sequence_id == 4
+        with mutated("restored_rolls_are_not_numbered"):
+            assert (await ns.last("a")).sequence_id != 4
