@@ -12,6 +12,9 @@ import random
 
 from bookkeeper.bookie.host.exit_code import ExitCode
 from bookkeeper.bookie.storage.entry_log.format import HEADER_SIZE
+from bookkeeper.metadata.formats.ledger import parse
+from bookkeeper.metadata.stores.records.store import Table
+from bookkeeper.streams.catalog.receipts import RECEIPT_KEY
 
 from .nemesis import Nemesis
 from .plan import Fault, Group, Target, fault
@@ -30,7 +33,15 @@ TRUNCATE_FILE = "truncate a file"
 def _may_lose(nemesis: Nemesis, ignored: str = "") -> bool:
     """Whether the cluster can survive a data loss now: every bookie except `ignored` is up and has all its data."""
     others = [name for name in nemesis.cluster.names if name != ignored]
-    return not nemesis.protected and all(name not in nemesis.damaged and nemesis.is_intact(name) for name in others)
+    are_intact = all(name not in nemesis.damaged and nemesis.is_intact(name) for name in others)
+    return not nemesis.protected and are_intact and not _has_single_copy_receipt(nemesis)
+
+
+def _has_single_copy_receipt(nemesis: Nemesis) -> bool:
+    """Whether a receipt has one copy, as it does if the cluster had one bookie while the other was being formatted."""
+    records = nemesis.cluster.store.records(Table.LEDGERS).items()
+    receipts = (parse(record.data, int(key)) for key, record in records if RECEIPT_KEY.encode() in record.data)
+    return any(receipt.write_quorum == 1 for receipt in receipts)
 
 
 def _begin_loss(nemesis: Nemesis, fault: Fault) -> bool:
