@@ -27,7 +27,7 @@ from bookkeeper.broker import BrokerConfiguration
 from bookkeeper.broker.access.authorizer import TOPIC, Access, Authorizer
 from bookkeeper.client.reads.replicas import Replicas, Reply
 from bookkeeper.client.wire.results import READ
-from bookkeeper.errors import BookKeeperError, MetadataError, UnsafeOperationError
+from bookkeeper.errors import BookKeeperError, IllegalOpError, MetadataError, UnsafeOperationError
 from bookkeeper.metadata.api import ANY
 from bookkeeper.metadata.cluster_state.backup_file import Header
 from bookkeeper.metadata.cluster_state.backup_status import BackupStatus, publish_status
@@ -162,6 +162,17 @@ async def test_healthy_bookies_cause_neither_a_timeout_nor_a_repair(site):
     assert (await site.admin.roll_forward()).streams[0].records == 2
     assert site.runtime.now() - began < site.bk.context.bookies.read_timeout
     assert not [each async for each in site.cluster.driver("w").underreplication.list()]
+
+
+@simulated
+async def test_a_ledger_that_was_claimed_after_the_backup_gets_no_second_writer(site):
+    ledger_id = await site.bk.reserve_ledger()
+    await site.back_up()
+    async with site.bk.claim_ledger(ledger_id) as writer:
+        await writer.append(b"acknowledged")
+    await site.restore()
+    with pytest.raises(IllegalOpError, match="not reserved"):
+        await site.bk.claim_ledger(ledger_id)
 
 
 @simulated

@@ -9,12 +9,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from contextlib import aclosing, suppress
+from dataclasses import replace
 from functools import partial
 from itertools import chain, groupby, islice
 from typing import Any, BinaryIO
 
+from ...client.client import RESERVED
 from ...client.placement.mapping import update_record
-from ...errors import AlreadyDisabled, AlreadyEnabled, CookieExists, MetadataError
+from ...errors import AlreadyDisabled, AlreadyEnabled, CookieExists, CorruptMetadata, MetadataError
 from ...metadata.api import MetadataDriver
 from ...metadata.cluster_state.backup_file import BackupError, Cluster, Cookie, End, Ledger, Line, Mark, TreeNode
 from ...metadata.cluster_state.bookie_records import BookieRecords, directory_of
@@ -23,6 +25,7 @@ from ...metadata.cluster_state.profile_list import StoredProfiles
 from ...metadata.cluster_state.restores import Hold, RestoreRecords
 from ...metadata.cluster_state.roll_forward import ACCESS, BASELINE, FOUND, RollForwardState
 from ...metadata.cluster_state.tier_config import restored_config
+from ...metadata.formats import ledger as ledger_format
 from ...metadata.stores.identity import RESTORING
 from ...restoring.access_copy import ACCESS_COPY_FORMAT, AccessCopy
 from ...restoring.baseline import BASELINE_FORMAT, summarise
@@ -170,11 +173,23 @@ async def _prepare_roll_forward(
     await records.rolling.begin(RollForwardState(hold.time_ms, needs_review=bool(ledger_ids)))
 
 
+def _without_reservation(line: Ledger) -> bytes:
+    """Return a ledger's record. It may have been claimed since the backup, and a second writer would overwrite it."""
+    if RESERVED.encode() not in line.data:
+        return line.data
+    try:
+        metadata = ledger_format.parse(line.data, line.id)
+    except CorruptMetadata:  # nobody can claim it
+        return line.data
+    custom = {key: value for key, value in metadata.custom_metadata.items() if key != RESERVED}
+    return ledger_format.serialize(replace(metadata, custom_metadata=custom))
+
+
 async def _apply(driver: MetadataDriver, line: Line, backup: BackupInfo) -> None:
     repair = driver.underreplication
     match line:
         case Ledger():
-            await driver.restores.import_ledger(line.id, line.data)
+            await driver.restores.import_ledger(line.id, _without_reservation(line))
         case Cookie():
             with suppress(CookieExists):
                 await driver.cookies.create(parse_bookie_id(line.bookie), line.data)
