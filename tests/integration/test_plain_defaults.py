@@ -64,7 +64,9 @@ async def test_it_keeps_to_loopback_and_its_backups_restore_a_lost_store(tmp_pat
         assert listening_on(bookie.port) == listening_on(http) == ["0100007F"]
         async with await client.create_ledger(ensemble_size=1, write_quorum=1, ack_quorum=1) as writer:
             await writer.append(b"kept")
-        await until(lambda: "with 1 ledgers" in bookie.process.output(), "a backup with the ledger")
+        # The next backup may have begun while the ledger was open.
+        wanted = bookie.process.output().count("with 1 ledgers") + 2
+        await until(lambda: bookie.process.output().count("with 1 ledgers") >= wanted, "a backup after the close")
 
     for path in tmp_path.glob("meta.db*"):
         path.unlink()
