@@ -47,6 +47,7 @@ LAYERS: dict[str, int] = {
     "spark": 9,
     "administration": 10,
     "ingest": 10,
+    "sites": 11,
     "tables": 11,
     "http_api": 11,
     "sync": 11,

@@ -24,6 +24,7 @@ SOURCES = (
     "bookie/ledgers.py",
     "bookie/server/adds.py",
     "bookie/server/connection.py",
+    "bookie/server/cuts.py",
     "bookie/server/gathering.py",
     "bookie/server/scheduler.py",
     "bookie/storage/packing.py",

@@ -1,4 +1,4 @@
-"""The parser of sizes, rates and durations, shared by commands, Spark options and the console.
+"""The parser of sizes, rates and durations, shared by commands, Spark options and the console, and the text of times.
 
 A value is a non-negative decimal number with an optional unit. Callers check its range, and add the option's name to
 the `ValueError`.
@@ -6,6 +6,7 @@ the `ValueError`.
 
 from __future__ import annotations
 
+import datetime
 import re
 
 _QUANTITY = re.compile(r"\s*(\d{1,30}(?:\.\d+)?)\s*([A-Za-z]*)\s*")
@@ -61,3 +62,10 @@ def human_bytes(size: float) -> str:
             return f"{size:.0f} {unit}" if unit == "B" else f"{size:.1f} {unit}"
         size /= 1000
     return f"{size:.1f} TB"
+
+
+def date_text(ms: int) -> str:
+    """Format epoch milliseconds as a UTC time, or a negative value as a dash."""
+    if ms < 0:
+        return "-"
+    return datetime.datetime.fromtimestamp(ms / 1000, datetime.UTC).strftime("%Y-%m-%d %H:%M:%S UTC")

@@ -8,7 +8,7 @@ from ..autorecovery.unrecoverable import Loss
 from ..doctor.findings import Finding, Severity
 from ..metadata.api import BookieServiceInfo, CheckKind
 from ..restoring.expiring import Expiring
-from ..restoring.report import RestoredStream, RollForwardReport
+from ..restoring.report import RestoredStream, RollForwardReport, SiteReport, StreamEnd
 from .admin import Admin, connect_admin
 from .backup.files import BackupInfo, verify_backup
 from .backup.operations import RestorePlan, RestoreResult, ResumeGcPlan
@@ -55,6 +55,8 @@ __all__ = [
     "ResumeGcPlan",
     "Expiring",
     "RollForwardReport",
+    "SiteReport",
+    "StreamEnd",
     "SettingsResult",
     "Severity",
     "TierStatus",

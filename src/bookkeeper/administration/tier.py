@@ -91,7 +91,9 @@ class Tier(Operations):
 
     @operation
     async def flush(self, *, progress: ProgressCallback = ignore) -> int:
-        """Wait until every ledger that is closed now is uploaded, and return how many were not yet.
+        """Wait until a new site could recover all that is acknowledged now, with the users, ACLs and subscribers.
+
+        Every ledger that is closed now is uploaded too. Returns how many were not yet.
 
         Raises `BucketError` with the reason if uploads stall, and `UnsafeOperationError` without a bucket.
         """
@@ -99,7 +101,10 @@ class Tier(Operations):
         def report(done: int, total: int) -> None:
             progress(Progress("uploading ledgers", done, total))
 
-        return await checking.flush(self._driver, self._context.client, report)
+        waited = await checking.flush(self._driver, self._context.client, report)
+        progress(Progress("taking a recovery point"))
+        await checking.await_point(self._driver, self._context.runtime)
+        return waited
 
     @operation
     async def verify(self, *, progress: ProgressCallback = ignore) -> TierVerification:

@@ -25,6 +25,7 @@ from .demotion import Demotion
 from .racks import keep_publishing_racks
 from .rebalancing.relief import Relief
 from .repair import repair_with
+from .tiering.leader import NewPointKeeper
 from .tiering.service import Tiering
 from .worker import ReplicationWorker
 
@@ -48,8 +49,12 @@ class AutoRecovery:
         own: BookieId,
         driver: MetadataDriver,
         client: BookKeeper,
+        new_points: NewPointKeeper | None = None,
     ) -> None:
-        """Set up the replication worker. `own` is this process's name in the auditor election."""
+        """Set up the replication worker. `own` is this process's name in the auditor election.
+
+        Without `new_points`, this process takes no recovery points.
+        """
         self._runtime = runtime
         self._config = config
         self._own = own
@@ -58,7 +63,7 @@ class AutoRecovery:
         self.pace = Pace(runtime, config.replicationRateByBytes, config.replicationTimeShare)
         self.repair = repair_with(runtime, config, driver, client, pace=self.pace)
         self.worker = ReplicationWorker(runtime, config, driver, client, self.repair)
-        self.tiering = Tiering(driver, client, own)
+        self.tiering = Tiering(driver, client, own, new_points)
         self.auditor: Auditor | None = None
         """The auditor, while this process is elected."""
         self.running = False
@@ -182,6 +187,7 @@ async def run_autorecovery(
     config: ServerConfiguration,
     own: BookieId,
     begins: Callable[[AutoRecovery], None] = lambda _: None,
+    new_points: NewPointKeeper | None = None,
 ) -> None:
     """Run autorecovery until cancelled, retrying while the store is unreachable. Calls `begins` at each start.
 
@@ -193,7 +199,7 @@ async def run_autorecovery(
         with guarded("autorecovery"):
             try:
                 async with connected(runtime, config) as (driver, client):
-                    autorecovery = AutoRecovery(runtime, config, own, driver, client)
+                    autorecovery = AutoRecovery(runtime, config, own, driver, client, new_points)
                     begins(autorecovery)
                     started = True
                     await autorecovery.run_until_restore()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing, suppress
+from functools import partial
 from typing import NamedTuple, TypeVar
 
 from ..errors import BucketUnavailable, DamagedObject, NoSuchObject, ObjectChanged
@@ -18,6 +19,7 @@ from . import keys
 from .head import HEAD_FORMAT, Head
 from .index import INLINE, Block, Index, decode_block, decode_index
 from .keys import Upload
+from .manifest import CutLedger, Place, Row, decode_ledger, decode_manifest, decode_table
 
 T = TypeVar("T")
 
@@ -27,6 +29,8 @@ SLOWEST_RATE = 100_000
 """In bytes per second."""
 INDEX_BYTES = 1 << 20
 """The size that the deadline of an index allows for."""
+MANIFEST_BYTES = 16 << 20
+"""The same for a manifest whose size is not known."""
 THREADS = 2
 
 
@@ -166,6 +170,8 @@ class Bucket:
 
     async def read_index(self, upload: Upload) -> Index:
         """Read an upload's index. Raises `DamagedObject`."""
+        if upload.place is not None:
+            return await self._read_cut_index(upload, upload.place)
 
         async def read() -> Index:
             return decode_index(upload, await self.get(upload.index_key, INDEX_BYTES))
@@ -175,23 +181,61 @@ class Bucket:
     async def read_complete_index(self, upload: Upload) -> Index:
         """Read an upload's index, and check that all its parts exist at their full size. Raises `DamagedObject`."""
         index = await self.read_index(upload)
+        if upload.place is not None:  # its blocks are in shared objects, of which it does not know the sizes
+            return index
         if index.part_sizes() and not index.is_complete((await self.objects_of(upload.ledger_id)).sizes):
             raise DamagedObject(f"a part that {upload.index_key} lists is missing, or has the wrong size")
         return index
 
     async def read_blocks(self, index: Index, blocks: Sequence[Block]) -> list[bytes]:
         """Return the framed entries of adjacent blocks of one part, with one request. Raises `DamagedObject`."""
-        upload, first, last = index.upload, blocks[0], blocks[-1]
-        assert first.part == last.part
-        if first.part == INLINE:
-            return await self.workers.submit(_decode_blocks, upload, blocks, index.inline)
-        key = upload.part_key(first.part)
+        assert blocks[0].part == blocks[-1].part
+        key = index.key_of(blocks[0])
+        if blocks[0].part == INLINE:
+            return await self.workers.submit(_decode_blocks, key, blocks, index.inline)
+        return await self._read_range(key, blocks)
+
+    async def _read_range(self, key: str, blocks: Sequence[Block]) -> list[bytes]:
+        start, end = blocks[0].offset, blocks[-1].end
 
         async def read() -> list[bytes]:
-            stored = await self._request(self._store.get_range(key, first.offset, last.end), last.end - first.offset)
-            return await self.workers.submit(_decode_blocks, upload, blocks, stored)
+            stored = await self._request(self._store.get_range(key, start, end), end - start)
+            return await self.workers.submit(_decode_blocks, key, blocks, stored)
 
         return await self._read_checked(key, read)
+
+    # --- recovery points ---
+
+    async def read_decoded(self, key: str, expected_size: int, decode: Callable[[bytes], T]) -> T:
+        """Read a whole object. Raises `DamagedObject`, as `decode` must for a wrong checksum."""
+
+        async def read() -> T:
+            return await self.workers.submit(decode, await self.get(key, expected_size))
+
+        return await self._read_checked(key, read)
+
+    async def read_manifest(self, token: str, expected_size: int = MANIFEST_BYTES) -> dict[Place, CutLedger]:
+        """Read all entries of a manifest, in the order of ledger ids. Raises `DamagedObject`."""
+        key = keys.point_key(token, keys.MANIFEST)
+        return await self.read_decoded(key, expected_size, partial(decode_manifest, key))
+
+    async def read_table(self, ledger_id: int, table: Row | None) -> list[Row]:
+        """Read the rows that a ledger's entry in a manifest keeps in another object. Raises `DamagedObject`."""
+        if table is None:
+            return []
+        (data,) = await self._read_range(table.key(ledger_id), [table.block(0)])
+        return decode_table(data)
+
+    async def _read_cut_index(self, upload: Upload, place: Place) -> Index:
+        key, (offset, size) = upload.index_key, place
+
+        async def read() -> CutLedger:
+            return decode_ledger(key, await self._request(self._store.get_range(key, offset, offset + size), size))
+
+        ledger = await self._read_checked(key, read)
+        if ledger.metadata.ledger_id != upload.ledger_id:
+            raise DamagedObject(f"{key} has another ledger than {upload.ledger_id} at byte {offset}")
+        return ledger.index(upload, await self.read_table(upload.ledger_id, ledger.table))
 
     async def _read_checked(self, key: str, read: Callable[[], Awaitable[T]]) -> T:
         try:
@@ -203,7 +247,7 @@ class Bucket:
             raise DamagedObject(f"{key} is missing from {self.url}") from None
 
 
-def _decode_blocks(upload: Upload, blocks: Sequence[Block], stored: bytes) -> list[bytes]:
+def _decode_blocks(key: str, blocks: Sequence[Block], stored: bytes) -> list[bytes]:
     """Decode adjacent blocks from the bytes that begin with the first."""
     base = blocks[0].offset
-    return [decode_block(upload, block, stored[block.offset - base : block.end - base]) for block in blocks]
+    return [decode_block(key, block, stored[block.offset - base : block.end - base]) for block in blocks]

@@ -71,6 +71,14 @@ class Index:
     blocks: Sequence[Block]
     """In the order of entries. They cover all entries, except those whose loss an operator had accepted."""
     inline: bytes = b""
+    part_keys: Sequence[str] = ()
+    """The objects that `Block.part` counts, if the upload has a `place`. They may have other ledgers' blocks too."""
+
+    def key_of(self, block: Block) -> str:
+        """Return the key of the object that has a block."""
+        if block.part == INLINE:
+            return self.upload.index_key
+        return self.part_keys[block.part] if self.upload.place else self.upload.part_key(block.part)
 
     def find(self, entry_id: int) -> int | None:
         """Return the number of the block with an entry, or None if the upload lacks the entry."""
@@ -88,7 +96,8 @@ class Index:
         for following in range(number + 1, len(self.blocks)):
             block = self.blocks[following]
             size += block.plain_size
-            if block.part != first.part or size > max_bytes:
+            is_adjacent = block.part == first.part and block.offset == found[-1].end
+            if not is_adjacent or size > max_bytes:
                 break
             found.append(block)
         return found
@@ -144,10 +153,9 @@ def checksum(data: bytes) -> int:
     return int(google_crc32c.value(data))
 
 
-def decode_block(upload: Upload, block: Block, stored: bytes) -> bytes:
-    """Return a block's framed entries. Raises `DamagedObject`."""
+def decode_block(key: str, block: Block, stored: bytes) -> bytes:
+    """Return the framed entries of a block in the object `key`. Raises `DamagedObject`."""
     if len(stored) != block.size or checksum(stored) != block.crc:
-        key = upload.index_key if block.part == INLINE else upload.part_key(block.part)
         raise DamagedObject(f"{key} is damaged: the block from entry {block.first_entry} on fails its checksum")
     if block.plain_size == block.size:
         return stored
@@ -156,7 +164,7 @@ def decode_block(upload: Upload, block: Block, stored: bytes) -> bytes:
 
 def encode_index(index: Index) -> bytes:
     metadata = ledger_format.serialize(index.metadata)
-    ledger_id, token = index.upload
+    ledger_id, token, _ = index.upload
     header = _HEADER.pack(ledger_id, token.encode(), index.metadata.ctime, len(metadata), len(index.blocks))
     table = b"".join([_BLOCK.pack(*block) for block in index.blocks])
     checked = b"".join([bytes([VERSION]), header, metadata, table, index.inline])

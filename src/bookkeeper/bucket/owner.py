@@ -14,6 +14,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
 
 from ..errors import BucketUnavailable, NotBucketOwner
 from ..metadata.api import MetadataDriver, Versioned
@@ -41,6 +42,7 @@ NOT_OWNER = {
     Ownership.UNCLAIMED: "the metadata was restored, so this cluster does not own the bucket yet",
     Ownership.LOST: "a copy of this cluster has written to the bucket",
     Ownership.TAKEN_OVER: "another site has claimed the bucket",
+    Ownership.DRILL: "this cluster is a drill, and only reads the bucket",
 }
 CLAIM_REMEDY = "if this site is to own it, run `bookkeeper tier claim`"
 
@@ -67,10 +69,15 @@ class Owner:
         _require_owner(config.value)
         head = (await self._bucket.read_head()).head
         has_new_disks = _disks_of(await self._reports.read()).items() - head.disks.items()
-        disks = None
         if prove_site or has_new_disks or not self._is_site_proved:
-            disks = await self._prove_site(head)
-        return await self._write_new_value(disks, claims=None)
+            return await self._write_new_value(partial(_with_disks, await self._prove_site(head)), claims=None)
+        return await self._write_new_value(lambda same: same, claims=None)
+
+    async def change(self, change: Callable[[Head], Head]) -> Head:
+        """Like `confirm`, and apply an idempotent function to `head`. It may raise to leave `head` as it is."""
+        if not self._is_site_proved:
+            await self.confirm()
+        return await self._write_new_value(change, claims=None)
 
     async def resume(self, quiet: Head) -> None:
         """Become the owner after a restore, on the owner's own disks. `head` must still be `quiet`.
@@ -86,7 +93,7 @@ class Owner:
             return replace(config, ownership=Ownership.OWNER, nonce=quiet.nonce)
 
         await self._config.update(as_owner)
-        await self._write_new_value(disks, claims=None)
+        await self._write_new_value(partial(_with_disks, disks), claims=None)
 
     async def claim(self, replaced: StoredHead | None) -> Head:
         """Become the owner in a new generation, whoever owns the bucket. `replaced` is `head` as it was just read."""
@@ -95,7 +102,7 @@ class Owner:
             raise NotBucketOwner("no bookie has responded, so the cluster cannot own the bucket; start the bookies")
         config = await self._read_config()
         generation = max(config.value.position.generation, replaced.head.position.generation if replaced else 0) + 1
-        return await self._write_new_value(disks, claims=generation)
+        return await self._write_new_value(partial(_with_disks, disks), claims=generation)
 
     # --- the site ---
 
@@ -103,6 +110,8 @@ class Owner:
         """Check that a running bookie has one of the disks in `head`, and return the disks for the next `head`."""
 
         def has_known_disk(disks: Mapping[str, str]) -> bool:
+            if not head.disks:  # a takeover has left it to the site that has the value of `head`
+                return bool(disks)
             return not set(head.disks.values()).isdisjoint(disks.values())
 
         running = await self._call_roll(has_known_disk)
@@ -130,10 +139,10 @@ class Owner:
 
     # --- head ---
 
-    async def _write_new_value(self, disks: dict[str, str] | None, claims: int | None) -> Head:
+    async def _write_new_value(self, change: Callable[[Head], Head], claims: int | None) -> Head:
         """Write `head` until it has a value that was drawn after this call began.
 
-        - `disks`: the disks to store, or None to keep those of `head`.
+        - `change`: what `head` must get. Another process may complete this call's write without it.
         - `claims`: the generation of a claim, which also replaces another cluster's `head`.
         """
         inherited: tuple[str, str] | None = None
@@ -148,14 +157,13 @@ class Owner:
             if not is_claiming:
                 _require_owner(config.value)
                 assert stored is not None
-                has_disks = disks is None or disks.items() <= stored.head.disks.items()
-                if stored.head.nonce not in inherited and has_disks:
+                if stored.head.nonce not in inherited and change(stored.head) == stored.head:
                     return stored.head
 
             pending = config.value.pending or self._runtime.uuid()
+            head = change(self._next_head(config.value, stored, pending, claims if is_claiming else None))
             if await self._config.swap(config, replace(config.value, pending=pending)):
-                head = self._next_head(config.value, stored, pending, claims if is_claiming else None)
-                await self._bucket.write_head(head if disks is None else replace(head, disks=disks), stored)
+                await self._bucket.write_head(head, stored)
         raise BucketUnavailable(f"the owner of {self._bucket.url} changes too often; try again")
 
     def _next_head(self, config: TierConfig, stored: StoredHead | None, nonce: str, claims: int | None) -> Head:
@@ -201,7 +209,7 @@ class Owner:
     async def _ownership_after_loss(self, stored: Versioned[TierConfig], head: Head) -> Ownership:
         """Decide what it means that `head` has a value which this cluster does not know."""
         config = stored.value
-        if config.ownership in (Ownership.UNCLAIMED, Ownership.TAKEN_OVER):
+        if config.ownership in (Ownership.UNCLAIMED, Ownership.TAKEN_OVER, Ownership.DRILL):
             return config.ownership
         if await self._is_restored(stored):  # the store has gone back, and not `head` ahead
             return Ownership.UNCLAIMED
@@ -247,6 +255,10 @@ class Owner:
 def _require_owner(config: TierConfig) -> None:
     if config.ownership is not Ownership.OWNER:
         raise NotBucketOwner(f"{NOT_OWNER[config.ownership]}; {CLAIM_REMEDY}")
+
+
+def _with_disks(disks: dict[str, str], head: Head) -> Head:
+    return head if disks.items() <= head.disks.items() else replace(head, disks=disks)
 
 
 def _disks_of(reports: Mapping[str, BookieReport]) -> dict[str, str]:

@@ -30,6 +30,7 @@ from .output import (
     showing_progress,
 )
 from .settings import Sources
+from .site_options import SiteOptions
 
 if TYPE_CHECKING:
     from ..node.etcd.forming import Former
@@ -54,6 +55,7 @@ def create_command(
     hosts: Annotated[
         list[str], typer.Argument(metavar="HOST...", help="The machines' names or IPv4 addresses, with this one first.")
     ],
+    site: SiteOptions,
     directory: DirOption = DEFAULT_DIRECTORY,
     out: OutOption = Path(),
     etcd_port: Annotated[
@@ -68,8 +70,11 @@ def create_command(
     names = [*map(_host, hosts)]
     if len({*names}) < len(names):
         fail("a machine is named twice", EXIT_USAGE)
+    request = site.request()
+    if restore and request:
+        fail("pass either --restore or --from-bucket", EXIT_USAGE)
     _check_reachable(names)
-    files = _form(directory, lambda former: former.create(names, etcd_port, out, restore))
+    files = _form(directory, lambda former: former.create(names, etcd_port, out, restore or request))
     print_line(f"created the cluster in {directory}, and wrote {', '.join(map(str, files))}")
     print_line(
         "Each file gives full control of the cluster. Move it to its machine, and start the node there, here with:"
@@ -78,6 +83,9 @@ def create_command(
     print_line(f"  bookkeeper {start} {files[0]}")
     if restore:
         print_line("When all nodes run, finish the restore with `bookkeeper metadata resume-gc`.")
+    if request:
+        print_line("Every node needs the bucket's credentials, which `cluster install` expects in its bucket.env.")
+        print_line("When the nodes run, `bookkeeper metadata roll-forward` prints the report and the remaining steps.")
 
 
 @app.command("install")

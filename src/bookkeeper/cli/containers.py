@@ -14,6 +14,7 @@ from ..node.join_file import check_host, require_driver
 from ..runtime import Runtime
 from .cluster import DEFAULT_DIRECTORY, DirOption
 from .output import EXIT_USAGE, execute, fail, print_notice
+from .site_options import SiteOptions
 
 ETCD_PORT = 2379
 
@@ -23,6 +24,7 @@ def prepare_container(
         list[str], typer.Argument(metavar="FOUNDER...", help="The cluster's first hosts, the same in every container.")
     ],
     host: Annotated[str, typer.Option("--host", metavar="HOST", help="The name by which others reach this container.")],
+    site: SiteOptions,
     shared: Annotated[
         Path | None, typer.Option(metavar="DIR", help="Pass the join file through a directory that all nodes mount.")
     ] = None,
@@ -38,6 +40,7 @@ def prepare_container(
     """
     if bool(shared) == bool(secret):
         fail("pass either --shared or --secret", EXIT_USAGE)
+    request = site.request()
 
     async def main(runtime: Runtime) -> None:
         require_driver()
@@ -46,7 +49,7 @@ def prepare_container(
         async def create(out: Path) -> None:
             from ..node.etcd.forming import Former
 
-            await Former(runtime, directory, print_notice, lambda _: None).create(hosts, ETCD_PORT, out, None)
+            await Former(runtime, directory, print_notice, lambda _: None).create(hosts, ETCD_PORT, out, request)
 
         exchange = SharedDirectory(shared) if shared else KubernetesSecret(str(secret), runtime.environ())
         await Preparation(runtime.files, directory, check_host(host), hosts, exchange, create).run(print_notice)

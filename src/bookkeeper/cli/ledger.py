@@ -27,12 +27,12 @@ from ..errors import BookKeeperError, IllegalOpError, NoSuchLedgerOnMetadataErro
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..runtime import Runtime
 from ..types import DigestType
+from ..units import date_text
 from .append import LineSource, append_all, line_sources, report_end
 from .options import Commands, ForceOption, JsonOption, PasswordOptions, pairs
 from .output import (
     EXIT_USAGE,
     console,
-    date_text,
     entries_text,
     fail,
     human_bytes,

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import datetime
 import json
 import logging
 import re
@@ -127,13 +126,6 @@ def execute(main: Callable[[Runtime], Awaitable[T]]) -> T:
 def counted(number: int, one: str, many: str = "") -> str:
     """Format a count with its noun: `1 entry`, `2 entries`."""
     return f"{number:,} {one if number == 1 else many or one + 's'}"
-
-
-def date_text(ms: int) -> str:
-    """Format epoch milliseconds as a UTC time, or a negative value as a dash."""
-    if ms < 0:
-        return "-"
-    return datetime.datetime.fromtimestamp(ms / 1000, datetime.UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
 
 
 def entries_text(number: int) -> str:

@@ -5,8 +5,9 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import Annotated
 
+from ..units import date_text
 from .options import Commands, JsonOption, duration_option
-from .output import date_text, print_json, print_line, print_notice, print_result, print_table
+from .output import print_json, print_line, print_notice, print_result, print_table
 from .recovery import recover
 from .session import administer
 from .settings import ClusterOptions

@@ -191,6 +191,7 @@ def _invalid_settings() -> contextlib.AbstractContextManager[None]:
 async def _recover(runtime: Runtime, config: ServerConfiguration) -> None:
     """Take part in autorecovery until asked to stop."""
     from ..autorecovery.daemon import run_autorecovery
+    from ..sites.service import recovery_points
 
     config = with_dependent_defaults(config, await listen_host(runtime, config))
     with _invalid_settings():
@@ -200,7 +201,8 @@ async def _recover(runtime: Runtime, config: ServerConfiguration) -> None:
     _listen_to_signals(stop)
     own = (await identify(runtime, config.model_copy(update={"allowLoopback": True}))).bookie_id
     async with _http_server(runtime, config, None) as on_autorecovery:
-        working = runtime.spawn(run_autorecovery(runtime, config, own, on_autorecovery), name="autorecovery")
+        work = run_autorecovery(runtime, config, own, on_autorecovery, recovery_points(config))
+        working = runtime.spawn(work, name="autorecovery")
         print_ready(f"autorecovery runs as {own}")
         requested = runtime.spawn(stop.wait(), name="asked to stop")
         await asyncio.wait([working, requested], return_when=asyncio.FIRST_COMPLETED)
@@ -326,12 +328,13 @@ def _start_autorecovery(
         return None
     from ..autorecovery.daemon import run_autorecovery
     from ..autorecovery.standby import wait_unless_java_repairs
+    from ..sites.service import recovery_points
 
     async def run() -> None:
         if config.autoRecoveryDaemonEnabled is None:
             await wait_unless_java_repairs(server.metadata)
             log.info("starting autorecovery, because Java's does not run")
-        await run_autorecovery(runtime, config, server.bookie_id, on_autorecovery)
+        await run_autorecovery(runtime, config, server.bookie_id, on_autorecovery, recovery_points(config))
 
     return runtime.spawn(run(), name="autorecovery")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import asdict
+from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -11,6 +12,7 @@ from ..administration import Admin, TierStatus
 from ..administration.tier import TierState
 from ..doctor.checks.bucket import bucket_findings
 from ..doctor.wording import duration
+from ..units import date_text
 from .options import Commands, ForceOption, JsonOption
 from .output import (
     EXIT_ERROR,
@@ -18,6 +20,7 @@ from .output import (
     activity,
     confirm,
     counted,
+    execute,
     fail,
     human_bytes,
     one_line,
@@ -30,8 +33,9 @@ from .output import (
 )
 from .session import Access, administer, announce
 from .settings import ClusterOptions
+from .site_options import DRILL_HELP, FORCE_HELP
 
-app = Commands("Keep closed ledgers in object storage, so that the disks hold only recent data.")
+app = Commands("Keep history and recovery points in object storage, so that data outlives its disks and its site.")
 
 NO_BUCKET = "the cluster has no bucket"
 
@@ -98,6 +102,7 @@ def _print_status(found: TierStatus) -> None:
 
     ownership = [found.ownership, *["contested"] * found.contested, *["importing uploads"] * found.importing]
     print_line(f"ownership: {', '.join(ownership)}")
+    print_line(f"recovery point: {_describe_point(found)}")
     print_line(f"workers: {found.workers}" + ("" if found.is_complete else "; the figures below are incomplete"))
     print_line(
         f"uploaded: {counted(found.uploaded_ledgers, 'ledger')} with {human_bytes(found.uploaded_bytes)}, "
@@ -112,12 +117,21 @@ def _print_status(found: TierStatus) -> None:
         print_line(f"  {one_line(finding.advice)}")
 
 
+def _describe_point(found: TierStatus) -> str:
+    if found.recovery_point_ms is None or found.recovery_point_age_seconds is None:
+        return "none"
+    return f"{date_text(found.recovery_point_ms)}, {duration(found.recovery_point_age_seconds)} old"
+
+
 @app.command()
 def flush(cluster: ClusterOptions, as_json: JsonOption = False) -> None:
-    """Wait until every ledger that is closed now is uploaded. Open ledgers stay open."""
+    """Wait until a new site could recover all that is acknowledged now, with the users, ACLs and subscribers.
+
+    Every ledger that is closed now is uploaded too. Open ledgers stay open.
+    """
     with showing_progress() as progress:
         waited = administer(cluster, lambda admin: admin.tier.flush(progress=progress), Access.ADMIN)
-    text = f"every closed ledger is uploaded; waited for {counted(waited, 'ledger')}"
+    text = f"the bucket has all that was acknowledged so far; waited for {counted(waited, 'closed ledger')}"
     print_result(as_json, {"waited_ledgers": waited}, text)
 
 
@@ -161,6 +175,26 @@ def claim(
     with activity("claiming the bucket"):
         administer(target, lambda admin: admin.tier.claim(force=force), Access.ADMIN)
     print_result(as_json, {"ownership": "owner"}, "this cluster owns the bucket")
+
+
+@app.command()
+def recover(
+    url: Annotated[str, typer.Argument(metavar="URL", help="The bucket of the lost cluster.")],
+    directory: Annotated[Path, typer.Argument(metavar="DIR", help="A private directory for the backup.")],
+    machines: Annotated[int, typer.Option(min=1, metavar="N", help="The new site's machines with bookies.")] = 3,
+    drill: Annotated[bool, typer.Option("--drill", help=DRILL_HELP.capitalize())] = False,
+    force: Annotated[bool, typer.Option("--force", help=FORCE_HELP.capitalize())] = False,
+) -> None:
+    """Take a lost cluster's bucket over, and write the backup that starts a new site on your own metadata store.
+
+    Load it with `metadata restore`. For a site with join files, use `cluster create --from-bucket` instead.
+    """
+    from ..sites.starting import write_site_backup
+    from ..sites.takeover import SiteRequest
+
+    request = SiteRequest(url, is_drill=drill, force=force)
+    path = execute(lambda runtime: write_site_backup(runtime, request, machines, directory, print_notice))
+    print_line(f"wrote {path}. Leave it in that directory, and load it with `bookkeeper metadata restore {path}`")
 
 
 @app.command()

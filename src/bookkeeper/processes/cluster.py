@@ -21,7 +21,7 @@ import re
 import signal
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO
@@ -117,6 +117,8 @@ class LocalCluster:
     """Names of the folder's bookies beyond `count`, which are not started."""
     http: bool = False
     """Serve each bookie's HTTP API during this run, on a free port unless its configuration names one."""
+    fill_store: Callable[[LocalCluster, MetadataDriver], Awaitable[None]] | None = None
+    """Called before any bookie starts, and before a new cluster would be created in an empty store."""
     _lock: int = -1
 
     def __post_init__(self) -> None:
@@ -152,6 +154,8 @@ class LocalCluster:
         driver = self._driver()
         try:
             await driver.open(create=True)
+            if self.fill_store is not None:
+                await self.fill_store(self, driver)
             await create_cluster(driver)
             tier = await StoredTierConfig(driver.tree, await cluster_directory(driver)).read()
         finally:

@@ -44,6 +44,7 @@ class Operation(IntEnum):
     FORCE_LEDGER = 10
     GET_LIST_OF_ENTRIES_OF_LEDGER = 11
     BATCH_READ_ENTRY = 12
+    CUT = 1000
 
 
 class Flags(IntFlag):
@@ -199,6 +200,15 @@ class GetListOfEntriesRequest(V3Request):
 
 
 @dataclass(slots=True)
+class CutRequest(V3Request):
+    """Not in Java. One of the two steps of a cut (spec sites §2): with `hold_ms` a hold, and with 0 its release."""
+
+    number: int
+    """Pairs a release with its hold."""
+    hold_ms: int
+
+
+@dataclass(slots=True)
 class UnsupportedRequest(V3Request):
     """A legal v3 request that lacks its operation's message, or whose operation has none: answered EBADREQ."""
 
@@ -216,6 +226,7 @@ Request = (
     | ForceLedgerRequest
     | GetBookieInfoRequest
     | GetListOfEntriesRequest
+    | CutRequest
     | UnsupportedRequest
 )
 
@@ -301,6 +312,18 @@ class GetListOfEntriesResponse(V3Answer):
 
 
 @dataclass(slots=True)
+class CutResponse(V3Answer):
+    """Only the response to a release has fields."""
+
+    serial: int | None = None
+    """One more than in the bookie's previous response, unless `ends` may omit adds since then."""
+    was_held: int | None = None
+    """1 if the hold with the request's number was still in effect."""
+    ends: bytes | None = None
+    """The highest entry of each ledger with adds since the previous release, and before that hold (`cut_ends`)."""
+
+
+@dataclass(slots=True)
 class HeaderOnlyResponse(V3Answer):
     """A v3 response without an operation's message: EUA before authentication, EBADREQ for what is unsupported."""
 
@@ -319,5 +342,6 @@ Response = (
     | ForceLedgerResponse
     | GetBookieInfoResponse
     | GetListOfEntriesResponse
+    | CutResponse
     | HeaderOnlyResponse
 )

@@ -44,6 +44,7 @@ _ENUMS: dict[str, dict[str, int]] = {
         "FORCE_LEDGER": 10,
         "GET_LIST_OF_ENTRIES_OF_LEDGER": 11,
         "BATCH_READ_ENTRY": 12,
+        "CUT": 1000,
     },
     "ReadRequest.Flag": {"FENCE_LEDGER": 1, "ENTRY_PIGGYBACK": 2},
     "AddRequest.Flag": {"RECOVERY_ADD": 1},
@@ -82,6 +83,7 @@ _MESSAGES: dict[str, list[tuple[int, str, str, str]]] = {
         (107, "forceLedgerRequest", "ForceLedgerRequest", _OPTIONAL),
         (108, "getListOfEntriesOfLedgerRequest", "GetListOfEntriesOfLedgerRequest", _OPTIONAL),
         (200, "requestContext", "ContextPair", _REPEATED),
+        (1000, "cutRequest", "CutRequest", _OPTIONAL),
     ],
     "ReadRequest": [
         (1, "ledgerId", "int64", _REQUIRED),
@@ -111,6 +113,7 @@ _MESSAGES: dict[str, list[tuple[int, str, str, str]]] = {
     "ReadLacRequest": [(1, "ledgerId", "int64", _REQUIRED)],
     "GetBookieInfoRequest": [(1, "requested", "int64", _OPTIONAL)],
     "GetListOfEntriesOfLedgerRequest": [(1, "ledgerId", "int64", _REQUIRED), (1000, "partial", "int64", _OPTIONAL)],
+    "CutRequest": [(1, "number", "int64", _REQUIRED), (2, "holdMs", "int64", _REQUIRED)],
     "Response": [
         (1, "header", "BKPacketHeader", _REQUIRED),
         (2, "status", "StatusCode", _REQUIRED),
@@ -123,6 +126,7 @@ _MESSAGES: dict[str, list[tuple[int, str, str, str]]] = {
         (106, "startTLSResponse", "StartTLSResponse", _OPTIONAL),
         (107, "forceLedgerResponse", "ForceLedgerResponse", _OPTIONAL),
         (108, "getListOfEntriesOfLedgerResponse", "GetListOfEntriesOfLedgerResponse", _OPTIONAL),
+        (1000, "cutResponse", "CutResponse", _OPTIONAL),
     ],
     "ReadResponse": [
         (1, "status", "StatusCode", _REQUIRED),
@@ -168,6 +172,12 @@ _MESSAGES: dict[str, list[tuple[int, str, str, str]]] = {
         (3, "availabilityOfEntriesOfLedger", "bytes", _OPTIONAL),
     ],
     "StartTLSResponse": [],
+    "CutResponse": [
+        (1, "status", "StatusCode", _REQUIRED),
+        (2, "serial", "int64", _OPTIONAL),
+        (3, "wasHeld", "int64", _OPTIONAL),
+        (4, "ends", "bytes", _OPTIONAL),
+    ],
 }
 
 _UNSET_INT64_FIELDS = {

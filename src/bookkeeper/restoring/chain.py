@@ -22,7 +22,7 @@ from ..runtime.concurrency import gather_bounded
 from ..streams.dlsn import DLSN
 from ..streams.formats.kinds import is_content
 from ..streams.formats.label import Kind, last_record
-from ..streams.formats.segment import MAX_RECORDS, NO_LEDGER, TAGGED, Cleaned, SegmentMetadata, Survivors
+from ..streams.formats.segment import CUT_SHORT, MAX_RECORDS, NO_LEDGER, TAGGED, Cleaned, SegmentMetadata, Survivors
 from ..streams.ledgers import MAX_TRAILING_CONTROLS
 from ..streams.reading.segment_list import retained
 from ..streams.retention.policies import COMPACTION
@@ -122,13 +122,17 @@ class Chain:
             if (records := await ledger.records(entry_id, enveloped=segment.enveloped)) is None:
                 return None
             if entry_id == end:
-                last_txid = records[-1].txid
+                final = records[-1]
             if is_content((last := last_record(records)).flags):
                 break
+        position = DLSN(segment.number, entry_id, last.slot)
+        if ledger.is_cut_short:
+            segment = replace(segment, status=segment.status | CUT_SHORT)
+            position = DLSN(segment.number, end, final.slot)
         return segment.complete(
-            last_txid=last_txid,
+            last_txid=final.txid,
             records=last.position,
-            last=DLSN(segment.number, entry_id, last.slot),
+            last=position,
             completed_ms=self._now_ms,
             start_sequence_id=-1,
         )

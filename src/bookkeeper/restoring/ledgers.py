@@ -205,6 +205,12 @@ class HeldLedger:
         return self.stored is not None and self.stored.value.closed
 
     @property
+    def is_cut_short(self) -> bool:
+        """Whether the ledger comes from a recovery point, and may have had further entries at the earlier site."""
+        record = None if self._uploaded is None else tier_record(self._uploaded)
+        return record is not None and bool(record.is_cut_short)
+
+    @property
     def highest(self) -> int:
         return self.entries.bit_length() - 1
 

@@ -10,8 +10,20 @@ from dataclasses import dataclass, field
 from ..errors import StreamMetadataError
 from ..record_format import RecordFormat, Style
 from ..topics.errors import TopicError
+from ..units import date_text
 
 SHOWN_IDS = 20
+
+SITE_STEPS = (
+    "next: make sure that the earlier site is off, and give the clients this site's address and new profiles",
+    "next: restart transactional producers, and lower any offset that is stored elsewhere to those above",
+    "next: run `bookkeeper metadata resume-gc`, which resumes retention and ends this report",
+    "docs/recover/site.md has the steps for Spark, table jobs and saved positions",
+)
+DRILL_STEPS = (
+    "next: read what you want to check, and then destroy this drill. It only reads the bucket, whose owner can delete "
+    "the objects of this point after a day",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +46,30 @@ class RestoredStream:
     """Its name in the backup, or the name that a newer stream has taken."""
     problem: str | None = None
     """The reason why it could not be rolled forward."""
+
+
+@dataclass(frozen=True, slots=True)
+class StreamEnd:
+    """Where a stream ended when a site started from the bucket. Later offsets are used again."""
+
+    namespace: str
+    name: str
+    topic: str | None
+    """The topic of which it is a partition."""
+    offset: int
+    """The offset, or sequence id, that the site's first new record gets."""
+
+
+@dataclass(frozen=True, slots=True)
+class SiteReport:
+    """What a site that has started from the bucket has got."""
+
+    cut_ms: int
+    """The time of the recovery point, in epoch milliseconds. All that was acknowledged before it is back."""
+    is_drill: bool
+    incomplete_ledgers: tuple[int, ...]
+    """Up to 100 ledgers that are exceptions to that."""
+    ends: tuple[StreamEnd, ...]
 
 
 @dataclass(slots=True)
@@ -76,12 +112,16 @@ class RollForwardReport:
     may_lack_decisions: bool = True
     """Whether changes may be missing from `repeated`: as for `may_lack_commits`, or older releases were in use."""
     namespaces: tuple[str, ...] = ()
+    site: SiteReport | None = None
+    """Set if the cluster has started from the bucket."""
 
     def __str__(self) -> str:
         groups = defaultdict(list)
         for each in self.streams:
             groups[f"{'topic' if each.topic else 'stream'} {each.topic or each.name} in {each.namespace}"].append(each)
         lines = [line for title, streams in sorted(groups.items()) for line in _describe(title, streams)]
+        if self.site is not None:  # its operator knows of no backup to compare with
+            lines = [*_describe_site(self.site), *(line for each in self.streams for line in _describe_flaws(each))]
         lines += [f"repeated: {each}" for each in self.repeated] + [f"check: {each}" for each in self.doubts]
         lines += [
             f"check: the {f'settings of {name}' if name else 'default settings'} in {path} may have changed after the "
@@ -108,6 +148,8 @@ class RollForwardReport:
         lines.append(
             "not restored: subscribers' progress since the backup, and new streams without records or settings"
         )
+        if self.site is not None:
+            lines += DRILL_STEPS if self.site.is_drill else SITE_STEPS
         return "\n".join(lines)
 
 
@@ -119,12 +161,26 @@ def _describe(title: str, streams: list[RestoredStream]) -> list[str]:
     records, segments = sum(each.records for each in streams), sum(each.segments for each in streams)
     origin = ", newer than the backup" if all(each.new for each in streams) else ""
     lines = [f"{title}{origin}: restored {_counted(records, 'record')} in {_counted(segments, 'segment')}"]
-    for each in streams:
-        lines += [f"  {each.name}: offsets {first} to {last} were deleted or are lost" for first, last in each.gaps]
-        if each.former_name:
-            lines.append(f"  {each.name}: its former name is {each.former_name}")
-        if each.problem:
-            lines.append(f"  {each.name}: not rolled forward: {each.problem}")
+    return lines + [line for each in streams for line in _describe_flaws(each)]
+
+
+def _describe_flaws(stream: RestoredStream) -> list[str]:
+    lines = [f"  {stream.name}: offsets {first} to {last} were deleted or are lost" for first, last in stream.gaps]
+    if stream.former_name:
+        lines.append(f"  {stream.name}: its former name is {stream.former_name}")
+    if stream.problem:
+        lines.append(f"  {stream.name}: not rolled forward: {stream.problem}")
+    return lines
+
+
+def _describe_site(site: SiteReport) -> list[str]:
+    lines = [f"recovered all that was acknowledged before {date_text(site.cut_ms)}"]
+    if site.incomplete_ledgers:
+        ledgers = ", ".join(map(str, site.incomplete_ledgers))
+        lines.append(f"check: these ledgers may lack earlier entries, or be missing: {ledgers}")
+    for each in site.ends:
+        kind = "partition" if each.topic else "stream"
+        lines.append(f"{kind} {each.name} in {each.namespace} continues at offset {each.offset}")
     return lines
 
 
@@ -132,5 +188,5 @@ REPORT_FORMAT = RecordFormat(
     RollForwardReport,
     "report of rolling forward",
     Style.COMPACT,
-    optional=["repeated", "doubts", "uncertain", "may_lack_decisions", "namespaces"],
+    optional=["repeated", "doubts", "uncertain", "may_lack_decisions", "namespaces", "site"],
 )

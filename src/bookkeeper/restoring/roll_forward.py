@@ -35,6 +35,7 @@ from ..metadata.api import MetadataDriver, Versioned
 from ..metadata.cluster_state.format_level import LEVEL_WITH_RECEIPTS
 from ..metadata.cluster_state.restores import BUCKET_REMEDY, UNREPORTED_REMEDY, RestoreRecords
 from ..metadata.cluster_state.roll_forward import ACCESS, BASELINE, FOUND, MOVED, REPORT, SETTLED, RollForwardState
+from ..metadata.cluster_state.tier_config import Recovery
 from ..metadata.members import HasNodes
 from ..metadata.tree import Check
 from ..runtime.concurrency import gather_bounded
@@ -52,6 +53,9 @@ from ..streams.operations import Streams
 from ..streams.publishing.targets import follow_rename
 from ..streams.retention.policies import StreamPolicy
 from ..streams.stream import Stream, rename_stream
+from ..topics.acls import AclList
+from ..topics.credentials import Credentials
+from ..topics.quotas import QuotaList
 from ..topics.transactions.restoring import complete_notices
 from ..types import BookieId
 from .access import restore_acls, restore_users, revoke_copied_acls, revoke_copied_users
@@ -63,9 +67,10 @@ from .ledgers import HeldLedgers, UnknownPassword
 from .lineages import Lineage, displace_older, find_lineages, was_deleted
 from .quotas import restore_quotas
 from .removal import LOCK_SECONDS, DeferredLedgers, remove_stream
-from .report import REPORT_FORMAT, Notes, RestoredStream, RollForwardReport
+from .report import REPORT_FORMAT, Notes, RestoredStream, RollForwardReport, SiteReport
 from .settings import prepare_stream, restore_defaults
 from .sinks import committed_receipts, restore_sinks, stored_markers
+from .site import adopt_copied_list, find_ends, note_sinks, retire_producers
 from .subscribers import RestoredSubscribers
 from .survey import survey
 from .topics import RestoredTopics
@@ -108,7 +113,9 @@ async def roll_forward(
         ledgers.failed.update(without or ())
         gone = set(baseline.bookies).difference(bookies).union(ledgers.failed, await records.bookies.refilling())
         ledgers.may_have_lost_ledgers = len(gone) > 1
-        await _Attempt(client, records, state, baseline, ledgers, without is not None).run()
+        tier = await records.tier.read()
+        recovery = tier.recovery if tier else None
+        await _Attempt(client, records, state, baseline, ledgers, recovery, forced=without is not None).run()
     finally:
         await lock.release()
 
@@ -156,8 +163,13 @@ class _Attempt:
         state: Versioned[RollForwardState],
         baseline: Baseline,
         ledgers: HeldLedgers,
+        recovery: Recovery | None,
+        *,
         forced: bool,
     ) -> None:
+        """`recovery` is given if the cluster has started from the bucket."""
+        self._recovery = recovery
+        self._copy = AccessCopy()
         self._client = client
         self._tree = client.context.driver.tree
         self._records = records.rolling
@@ -174,6 +186,8 @@ class _Attempt:
     async def run(self) -> None:
         self._state = await self._records.advance(self._state.value, self._state.version)  # stops a former holder
         candidates, baseline = await self._records.ids(FOUND), self._baseline
+        if await self._records.has(ACCESS):
+            self._copy = ACCESS_COPY_FORMAT.decode(await self._records.get(ACCESS), ACCESS)
         await gather_bounded(self._ledgers.relocate, sorted(await self._records.ids(MOVED)), STREAMS_AT_ONCE)
         found = await survey(self._ledgers, candidates)
         markers = await stored_markers(self._tree, found.labels)
@@ -188,12 +202,15 @@ class _Attempt:
         await self._rename(lineages, [*topics.values()])
         streams = [*filter(None, await gather_bounded(self._restore_stream, lineages, STREAMS_AT_ONCE))]
         changed = {*decisions, *(each.namespace for each in streams), *(e.namespace for e in lineages if e.sightings)}
+        if self._recovery is not None:
+            changed |= self._copy.namespaces.intersection(topics)
         names = {
             path: await self._restore_namespace(topics[path], path, lineages, found.labels) for path in sorted(changed)
         }
         await self._revoke_copied(found.labels)
         await restore_sinks(self._tree, self._ledgers, baseline, committed, markers)
         await self._restore_transactions(lineages)
+        site = None if self._recovery is None else await self._finish_site(self._recovery, lineages)
         settled = found.drafts | {each.ledger_id for each in found.labels if self._is_decided(each)}
         settled = (settled | self._unneeded) - self._unsettled | found.unneeded
         ledgers = [await self._ledgers.get(each) for each in sorted(candidates)]
@@ -209,6 +226,7 @@ class _Attempt:
             tuple(sorted(self._notes.uncertain)),
             self._may_lack_decisions(found.labels),
             tuple(sorted(self._namespaces)),
+            site,
         )
         aside = any(each.displaced and not each.ends for each in lineages)  # no ACL was written for a side name
         closed = {path: new for path, each in topics.items() if (new := each.new_names())}
@@ -233,21 +251,38 @@ class _Attempt:
         await gather_bounded(self._keep_receipt, [each for each in own if each.decision], STREAMS_AT_ONCE)
         with notes.unless_damaged(f"the default settings of {path}"):
             await restore_defaults(namespace.context, own, baseline, notes)
-        grants = await self._may_grant(labels)
-        with notes.unless_damaged(f"the ACLs of {path}"):  # brokers grant nothing from a damaged list
-            await restore_acls(namespace, own, baseline, notes, grants=grants)
-        with notes.unless_damaged(f"the users of {path}"):
-            await restore_users(namespace, own, baseline, notes)
-        with notes.unless_damaged(f"the quotas of {path}"):
-            await restore_quotas(namespace, own, baseline, notes, trusted=grants)
+        await self._restore_access(namespace, own, grants=await self._may_grant(labels))
         await RestoredSubscribers(namespace.context, lineages, self._starts, baseline).restore(own, notes)
         return await topics.restore(notes)
 
+    async def _restore_access(self, namespace: Streams, labels: Sequence[Label], *, grants: bool) -> None:
+        """Repeat the changes of ACLs, users and quotas. A new site takes the bucket's lists instead, if it has them."""
+        baseline, notes = self._baseline, self._notes
+        copy = self._copy if self._recovery else AccessCopy()
+        with notes.unless_damaged(f"the ACLs of {namespace.path}"):  # brokers grant nothing from a damaged list
+            if not await adopt_copied_list(AclList(namespace), copy):
+                await restore_acls(namespace, labels, baseline, notes, grants=grants)
+        with notes.unless_damaged(f"the users of {namespace.path}"):
+            if not await adopt_copied_list(Credentials(namespace), copy):
+                await restore_users(namespace, labels, baseline, notes)
+        with notes.unless_damaged(f"the quotas of {namespace.path}"):
+            if not await adopt_copied_list(QuotaList(namespace), copy):
+                await restore_quotas(namespace, labels, baseline, notes, trusted=grants)
+
+    async def _finish_site(self, recovery: Recovery, lineages: Sequence[Lineage]) -> SiteReport:
+        ends = []
+        for path, namespace in sorted(self._namespaces.items()):
+            await retire_producers(namespace)
+            await note_sinks(namespace, self._notes)
+            names = [each.home for each in lineages if each.namespace == path and not each.ends]
+            ends += await find_ends(namespace, names)
+        return SiteReport(recovery.cut_ms, recovery.is_drill, recovery.incomplete, tuple(ends))
+
     async def _revoke_copied(self, labels: Sequence[Label]) -> None:
         """Take away the access that a machine's copy of the ACLs and users lacks, whatever became of the receipts."""
-        copy = AccessCopy()
-        if await self._records.has(ACCESS):
-            copy = ACCESS_COPY_FORMAT.decode(await self._records.get(ACCESS), ACCESS)
+        copy = self._copy
+        if self._recovery is not None:  # `_restore_access` has adopted the whole copy
+            return
         trusted = labels if copy.lists and await self._may_grant(labels) else ()
         for path in sorted(copy.namespaces):
             if path not in self._namespaces and path not in self._baseline.namespaces:
@@ -287,7 +322,8 @@ class _Attempt:
         return isinstance(driver, HasNodes) and await driver.is_run_by_nodes()
 
     def _may_lack_receipts(self) -> bool:
-        age_ms = abs(self._client.context.runtime.wall_ms() - self._baseline.time_ms)
+        end_ms = self._recovery.cut_ms if self._recovery else self._client.context.runtime.wall_ms()
+        age_ms = abs(end_ms - self._baseline.time_ms)
         return age_ms > receipts.certain_ms() or self._ledgers.may_miss_ledgers or self._ledgers.gave_up
 
     async def _restore_transactions(self, lineages: Sequence[Lineage]) -> None:
@@ -313,6 +349,7 @@ class _Attempt:
         asked: list[str] = [each for each in self._ledgers.bookies if each not in self._ledgers.failed]
         needs_review = bool(
             report.streams
+            or report.site
             or report.repeated
             or report.doubts
             or report.uncertain
@@ -344,6 +381,8 @@ class _Attempt:
         grouped, tree = defaultdict(list, {path: list[Lineage]() for path in decisions}), self._tree
         for each in lineages:
             grouped[each.namespace].append(each)
+        for path in self._baseline.namespaces if self._recovery else ():
+            grouped.setdefault(path, [])
         for path, some in grouped.items():
             context = self._open_namespace(path).context
             if path in self._baseline.namespaces or any(each.saved for each in some):

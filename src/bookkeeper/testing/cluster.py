@@ -25,6 +25,7 @@ from ..runtime.loop_thread import LoopThread
 from ..runtime.ports import HOST, free_port
 from ..runtime.real import RealRuntime
 from ..settings.startup import check_bookie_port, listen_host
+from ..sites.service import recovery_points
 from ..streams.ledgers import replication_for
 from ..types import BookieId
 
@@ -169,7 +170,8 @@ class EmbeddedCluster:
             if self._autorecovery is None:
                 runtime = RealRuntime()
                 self._autorecovery = TaskScope(runtime, "embedded autorecovery")
-                self._autorecovery.spawn(run_autorecovery(runtime, config, self.bookies[0]), name="autorecovery")
+                work = run_autorecovery(runtime, config, self.bookies[0], new_points=recovery_points(config))
+                self._autorecovery.spawn(work, name="autorecovery")
             async with connect_admin(config=config) as admin:
                 await admin.tier.enable(directory.as_uri(), upload_local_topics=True)
 

@@ -21,7 +21,7 @@ from ..record_format import RecordFormat, Style
 from ..streams.change_receipts import ReceiptOutcome
 from ..streams.formats.label import Action, Decision
 from .lists import Keyed, SharedList
-from .parts import Parts, unpack
+from .parts import unpack
 from .revocations import save_revocation
 
 T = TypeVar("T")
@@ -44,10 +44,6 @@ class AccessList(SharedList[T]):
     @abstractmethod
     def revokes(self, key: Key, *, existed: bool, exists: bool) -> bool:
         """Return whether a change of this row takes access away."""
-
-    def decode(self, data: bytes, parts: Parts) -> T:
-        """Return the value of a copy of the list's records. Raises `StreamMetadataError`."""
-        return self._decoded(data, parts).value
 
     async def unsaved(self) -> set[Key]:
         """Return the keys of the revoked rows that may not be safe from restores yet."""

@@ -129,6 +129,10 @@ class SharedList(ABC, Generic[T]):
         directory, buckets = parts_directory(self.path), sorted({*map(bucket_of, keys)} - self._cached.buckets.keys())
         return [self.path, directory, *(f"{directory}/{name}" for each in buckets for name in self._part_names(each))]
 
+    def decode(self, data: bytes, parts: Parts) -> T:
+        """Return the value of a copy of the list's records."""
+        return self._decoded(data, parts).value
+
     def _decoded(self, data: bytes, parts: Parts) -> Contents[T]:
         if not is_head(data):
             return Contents(self._parse(data), data) if data else self._empty

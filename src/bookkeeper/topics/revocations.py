@@ -2,6 +2,7 @@
 
 A restore repeats a revocation from its receipt, or from the copy of the list that each machine keeps beside its
 backups. A receipt alone is not enough where a profile has the role `write`, whose holder can delete or overwrite it.
+A new site has neither, so a cluster with a bucket also waits for the copy there (spec sites §3).
 """
 
 from __future__ import annotations
@@ -9,10 +10,13 @@ from __future__ import annotations
 import asyncio
 from contextlib import aclosing, suppress
 
+from ..client.context import Store
 from ..errors import ServiceUnavailable
 from ..metadata.cluster_state.access_copies import AccessCopyRecords
 from ..metadata.cluster_state.backup_status import read_statuses
 from ..metadata.cluster_state.profile_list import StoredProfiles
+from ..metadata.cluster_state.tier_config import Ownership, StoredTierConfig, TierConfig, TierState
+from ..runtime.tasks import both
 from ..security.access import Role
 from ..streams.context import NamespaceContext
 
@@ -42,8 +46,30 @@ async def save_revocation(context: NamespaceContext, path: str, write_id: int, *
     profiles = await StoredProfiles(driver.tree, directory).read()
     has_writers = any(each.role == Role.WRITE for each in profiles.certificates)
     is_safe = has_receipt and not has_writers
+    tier = StoredTierConfig(driver.tree, directory)
     if await context.gate.check():
+        await _refuse_in_new_site(tier)
         return is_safe
+    await both(
+        _await_copies(driver, records, path, write_id, has_receipt=has_receipt, is_safe=is_safe),
+        _await_bucket(tier, path, write_id),
+    )
+    return True
+
+
+async def _refuse_in_new_site(stored: StoredTierConfig) -> None:
+    config = await stored.read()
+    if config is not None and config.recovery is not None:
+        raise UnsavedRevocation(
+            "this site is about to get the ACLs and users from the bucket, which would undo the revocation: repeat "
+            "it after `bookkeeper metadata roll-forward`",
+            maybe_applied=True,
+        )
+
+
+async def _await_copies(
+    driver: Store, records: AccessCopyRecords, path: str, write_id: int, *, has_receipt: bool, is_safe: bool
+) -> None:
     expects_copies = not is_safe and bool(await read_statuses(driver.unwrapped))
     behind: list[str] = []
     with suppress(TimeoutError):
@@ -54,12 +80,33 @@ async def save_revocation(context: NamespaceContext, path: str, write_id: int, *
             async for statuses in updates:
                 behind = sorted({each.host for each in statuses if not each.has(path, write_id)})
                 if statuses and not behind:
-                    return True
+                    return
                 if not statuses and not expects_copies:
                     break
-    if is_safe:
-        return True
-    raise UnsavedRevocation(_explanation(behind, has_receipt=has_receipt), maybe_applied=True)
+    if not is_safe:
+        raise UnsavedRevocation(_explanation(behind, has_receipt=has_receipt), maybe_applied=True)
+
+
+async def _await_bucket(stored: StoredTierConfig, path: str, write_id: int) -> None:
+    """Return once the bucket has this version of a list, or if no site can start from a bucket of this cluster."""
+
+    def is_saved(config: TierConfig | None) -> bool:
+        if config is None or config.state is not TierState.ENABLED or config.ownership is Ownership.DRILL:
+            return True
+        return config.access_ids.get(path, 0) >= write_id
+
+    if is_saved(await stored.read()):
+        return
+    with suppress(TimeoutError):
+        async with asyncio.timeout(COPY_SECONDS), aclosing(stored.watch()) as configs:
+            async for config in configs:
+                if is_saved(config):
+                    return
+    raise UnsavedRevocation(
+        "the revocation is in effect, but the bucket lacks it, so a recovery of the site could undo it. "
+        "See `bookkeeper tier status`, and repeat the change",
+        maybe_applied=True,
+    )
 
 
 async def _is_in_cluster_store(context: NamespaceContext, path: str, write_id: int) -> bool:

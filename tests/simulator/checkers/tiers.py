@@ -103,7 +103,7 @@ class TierChecker:
     def _entries(self, index: Index) -> Iterator[tuple[int, bytes]]:
         for block in index.blocks:
             data = index.inline if block.part == INLINE else self.bucket.read(index.upload.part_key(block.part)).data
-            body = decode_block(index.upload, block, data[block.offset : block.end])
+            body = decode_block(index.key_of(block), block, data[block.offset : block.end])
             yield from enumerate(split_entries(body, block.entries), block.first_entry)
 
     # --- deletions ---

@@ -21,6 +21,7 @@ WORKLOADS = {
     "delivery": "presets.delivery:DeliveryWorkload",
     "sinks": "presets.exactly_once:SinkWorkload",
     "appends": "presets.at_least_once:AppendWorkload",
+    "sites": "sites.workload:SiteWorkload",
     "broker": "presets.broker:BrokerWorkload",
 }
 """The import path of each workload class, by the name that `--workload` takes. A run imports only its own workload."""

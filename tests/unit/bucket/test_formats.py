@@ -42,7 +42,7 @@ def test_an_index_survives_encoding_and_every_changed_or_missing_byte_is_noticed
 def test_a_block_is_compressed_only_if_that_pays(body, shrinks):
     stored = compress_block(body)
     assert (len(stored) < len(body)) == shrinks
-    assert decode_block(UPLOAD, Block(0, 1, 0, 0, len(stored), len(body), checksum(stored)), stored) == body
+    assert decode_block(UPLOAD.index_key, Block(0, 1, 0, 0, len(stored), len(body), checksum(stored)), stored) == body
 
 
 def test_an_index_does_not_match_a_ledger_whose_lost_entry_has_come_back():

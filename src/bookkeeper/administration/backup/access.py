@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
 
 from ...errors import BookKeeperError, CorruptMetadata, text_of
@@ -52,6 +52,28 @@ def read_access_copy(files: Files, directories: Iterable[str], instance_id: str)
         except OSError as error:
             raise BackupError(f"cannot read {path} ({error.strerror}): {ACCESS_COPY_FORMAT.remedy}") from None
     return newest_lists(copies)
+
+
+async def read_lists(
+    driver: MetadataDriver, namespaces: Iterable[str], names: Sequence[str], old: AccessCopy
+) -> dict[str, CopiedList]:
+    """Return those of the namespaces' named lists that exist, by path. Only what differs from `old` is read."""
+    tree = driver.tree
+    next_id = await driver.restores.next_id()
+    found = {}
+    for namespace in sorted(namespaces):
+        for path in (f"{namespace}/{DIRECTORY}/{name}" for name in names):
+            head = await tree.get(path, fresh=True)
+            known = old.lists.get(path)
+            if head and known and known.order == (block_of(next_id), head.write_id):
+                found[path] = known
+                continue
+            head, parts = await read_parts(tree, path, head, known.stored()[1] if known else {})
+            if head is not None:
+                found[path] = CopiedList.of(
+                    namespace=namespace, next_id=next_id, write_id=head.write_id, data=head.data, parts=parts
+                )
+    return found
 
 
 class AccessKeeper:
@@ -126,8 +148,7 @@ class _Session:
             return False
         if self._published and await self._driver.tree.get(self._published.path, fresh=True) is None:
             return False
-        rolling = await self._restores.roll_forward_state()
-        return rolling is None or rolling.value.done
+        return not await self._restores.awaits_roll_forward()
 
     async def _copy(self) -> CopyStatus:
         """Bring the file up to date, and return which versions of this store's lists it has."""
@@ -135,29 +156,11 @@ class _Session:
         namespaces = set(await self._records.requested())
         if await self._restores.hold() is None:
             namespaces |= old.namespaces
-        current = await self._read_lists(namespaces, old) if namespaces else {}
+        current = await read_lists(self._driver, namespaces, LISTS, old) if namespaces else {}
         new = AccessCopy(old.lists | current)
         if new != old:
             await self._worker.submit(self._write, new)
         return CopyStatus(self._runtime.hostname(), {path: each.write_id for path, each in current.items()})
-
-    async def _read_lists(self, namespaces: Iterable[str], old: AccessCopy) -> dict[str, CopiedList]:
-        tree = self._driver.tree
-        next_id = await self._driver.restores.next_id()
-        found = {}
-        for namespace in sorted(namespaces):
-            for path in (f"{namespace}/{DIRECTORY}/{name}" for name in LISTS):
-                head = await tree.get(path, fresh=True)
-                known = old.lists.get(path)
-                if head and known and known.order == (block_of(next_id), head.write_id):
-                    found[path] = known
-                    continue
-                head, parts = await read_parts(tree, path, head, known.stored()[1] if known else {})
-                if head is not None:
-                    found[path] = CopiedList.of(
-                        namespace=namespace, next_id=next_id, write_id=head.write_id, data=head.data, parts=parts
-                    )
-        return found
 
     async def _publish(self, status: CopyStatus) -> None:
         if status == self._status:

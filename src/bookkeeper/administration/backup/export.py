@@ -60,10 +60,14 @@ async def write_backup(
     writer, written = BackupWriter(file.write), 0
     restores = RestoreRecords(driver, header.instance_id)
     tier = await restores.tier.read()
+    recovery = tier.recovery if tier else None
+    has_recovered = recovery is not None and not await restores.awaits_roll_forward()
     if tier is not None and tier.state in (TierState.ENABLED, TierState.DISABLING):
-        bucket = SavedBucket(url=tier.url, position=tier.position, tuning=tier.tuning)
+        is_still_needed = recovery is not None and (recovery.is_drill or not has_recovered)
+        saved = recovery if is_still_needed else None
+        bucket = SavedBucket(url=tier.url, position=tier.position, tuning=tier.tuning, recovery=saved)
         header = header.model_copy(update={"bucket": bucket})
-    if await restores.hold() is None:  # else the store itself may lack streams
+    if has_recovered or await restores.hold() is None:  # else the store itself may lack streams
         header = header.model_copy(update={"first_id": await driver.restores.next_id()})
     writer.add(header)
     async with aclosing(_records(driver, namespaces)) as records:

@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from ...autorecovery.tiering.status import read_status
+from ...autorecovery.tiering.switching import refuse_drill
 from ...client.arguments import wrong_type
 from ...client.client import BookKeeper, connect
 from ...errors import MetadataError, NotInitialized, StalePlanError, StreamError, UnsafeOperationError
@@ -220,6 +221,7 @@ class Backups(Operations):
         if (found := await self._suspension()) is None:
             return
         now, version = found
+        refuse_drill(await RestoreRecords(self._driver, plan.instance_id).tier.read(), "let retention delete anything")
         if replace(now, risks=plan.risks) != plan or not set(now.risks) <= set(plan.risks):
             raise StalePlanError(f"the data at risk in {self._context.uri} has changed meanwhile; review it again")
         if await RestoreRecords(self._driver, plan.instance_id).awaits_import():

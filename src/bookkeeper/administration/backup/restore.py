@@ -24,8 +24,8 @@ from ...metadata.cluster_state.format_level import raise_format_level
 from ...metadata.cluster_state.profile_list import StoredProfiles
 from ...metadata.cluster_state.restores import Hold, RestoreRecords
 from ...metadata.cluster_state.roll_forward import ACCESS, BASELINE, FOUND, RollForwardState
-from ...metadata.cluster_state.tier_config import restored_config
 from ...metadata.formats import ledger as ledger_format
+from ...metadata.stores.id_blocks import BLOCK_BITS
 from ...metadata.stores.identity import RESTORING
 from ...restoring.access_copy import ACCESS_COPY_FORMAT, AccessCopy
 from ...restoring.baseline import BASELINE_FORMAT, summarise
@@ -95,6 +95,9 @@ async def restore(
     Rolling forward will revoke the rights that `access` lacks.
     """
     header, placeholder = read_header(file), RESTORING + backup.sha256
+    recovery = header.bucket.recovery if header.bucket else None
+    if recovery is not None and not roll_forward:
+        raise BackupError("this backup starts a site from its bucket, which needs rolling forward")
     if not roll_forward and any(isinstance(each, TreeNode) and shows_transactions(each) for each in read_lines(file)):
         raise BackupError(
             "the cluster uses Kafka's transactions, and only rolling forward keeps their aborted records hidden; "
@@ -108,18 +111,20 @@ async def restore(
     if begun is None or begun.value.displaced is not None:  # the latter is left from an earlier restore
         hold = await _suspend_gc(runtime, records)
         if roll_forward:
-            await _prepare_roll_forward(runtime, records, hold, uri, await _restored_lines(driver, uri, file, backup))
-    if (bucket := header.bucket) is not None:
-        config = restored_config(bucket.url, bucket.position, bucket.tuning)
-        if not await records.tier.swap(await records.tier.read_versioned(), config):
+            restored = await _restored_lines(driver, uri, file, backup)
+            await _prepare_roll_forward(runtime, records, hold, uri, restored, needs_review=recovery is not None)
+    if header.bucket is not None:
+        replaced = await records.tier.read_versioned()
+        if not await records.tier.swap(replaced, header.bucket.restored()):
             raise BackupError("another process has changed the store during the restore; run the command again")
     if roll_forward and access is not None and access.lists:
         await records.rolling.put(ACCESS, ACCESS_COPY_FORMAT.encode(access))
+    used_ids = (recovery.id_block << BLOCK_BITS) - 1 if recovery else 0
     kept, loaded = [], 0
     for path, lines in groupby(read_lines(file), lambda line: line.namespace if isinstance(line, TreeNode) else None):
         if path is None:
             while batch := list(islice(lines, AT_ONCE)):
-                await concurrently(_apply(driver, line, backup) for line in batch)
+                await concurrently(_apply(driver, line, backup, used_ids) for line in batch)
                 loaded += sum(isinstance(line, Ledger) for line in batch)
                 progress(Progress("restoring ledgers", loaded, backup.ledgers))
         elif (node := await driver.tree.get(path, fresh=True)) and is_bound(node):
@@ -161,7 +166,7 @@ async def _restored_lines(driver: MetadataDriver, uri: str, file: BinaryIO, back
 
 
 async def _prepare_roll_forward(
-    runtime: Runtime, records: RestoreRecords, hold: Hold, uri: str, lines: Iterable[Line]
+    runtime: Runtime, records: RestoreRecords, hold: Hold, uri: str, lines: Iterable[Line], *, needs_review: bool
 ) -> None:
     worker = runtime.workers("backup")
     try:
@@ -170,7 +175,7 @@ async def _prepare_roll_forward(
         await worker.close()
     await records.rolling.put(BASELINE, BASELINE_FORMAT.encode(baseline))
     await records.rolling.add_ids(FOUND, ledger_ids)
-    await records.rolling.begin(RollForwardState(hold.time_ms, needs_review=bool(ledger_ids)))
+    await records.rolling.begin(RollForwardState(hold.time_ms, needs_review=needs_review or bool(ledger_ids)))
 
 
 def _without_reservation(line: Ledger) -> bytes:
@@ -185,7 +190,8 @@ def _without_reservation(line: Ledger) -> bytes:
     return ledger_format.serialize(replace(metadata, custom_metadata=custom))
 
 
-async def _apply(driver: MetadataDriver, line: Line, backup: BackupInfo) -> None:
+async def _apply(driver: MetadataDriver, line: Line, backup: BackupInfo, used_ids: int) -> None:
+    """Load one line. Ledger ids up to `used_ids` may have been issued, even if the backup's counter is lower."""
     repair = driver.underreplication
     match line:
         case Ledger():
@@ -196,7 +202,7 @@ async def _apply(driver: MetadataDriver, line: Line, backup: BackupInfo) -> None
         case Mark():
             await repair.mark(line.id, line.replicas)
         case Cluster():
-            await driver.restores.skip_ids(line.next_id)
+            await driver.restores.skip_ids(max(line.next_id, used_ids))
             await driver.flags.set_health_check(line.health_check)
             with suppress(AlreadyEnabled, AlreadyDisabled):
                 await (repair.enable() if line.autorecovery else repair.disable())

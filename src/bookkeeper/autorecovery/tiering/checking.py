@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import aclosing, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from ...bucket.bucket import Bucket
 from ...bucket.damage import report_damage, request_scan
@@ -16,14 +16,15 @@ from ...errors import BucketUnavailable, CorruptMetadata, DamagedObject, NoSuchL
 from ...metadata import walking
 from ...metadata.api import MetadataDriver
 from ...metadata.cluster_state.bookie_records import cluster_directory
-from ...metadata.cluster_state.tier_config import StoredTierConfig
+from ...metadata.cluster_state.tier_config import Ownership, StoredTierConfig
 from ...metadata.cluster_state.tier_record import UploadState, needs_upload, tier_record
 from ...metadata.ledger_metadata import LedgerMetadata
+from ...runtime import Runtime
 from ...runtime.concurrency import AT_ONCE, gather_bounded
 from ..checker import digest_of
 from .context import TierContext, open_tier
 from .status import TierStatus, read_status
-from .switching import require_enabled
+from .switching import refuse_drill, require_enabled
 
 POLL_SECONDS = 0.25
 STALL_SECONDS = 60.0
@@ -52,7 +53,7 @@ async def flush(driver: MetadataDriver, client: BookKeeper, progress: OnProgress
     Raises `BucketError` with the reason if uploads stall, and `MetadataError`.
     """
     runtime = client.context.runtime
-    await require_enabled(driver)
+    refuse_drill(await require_enabled(driver), "upload anything")
     async with aclosing(walking.records(driver.ledgers)) as records:
         waiting = [each async for each, found in records if isinstance(found, LedgerMetadata) and needs_upload(found)]
     total = len(waiting)
@@ -74,7 +75,8 @@ async def flush(driver: MetadataDriver, client: BookKeeper, progress: OnProgress
         if len(left) < len(oldest):
             progressed_at = runtime.now()
         elif runtime.now() > progressed_at + STALL_SECONDS:
-            _raise_if_hindered(await read_status(driver, runtime.wall_ms()), len(waiting))
+            problem = f"{len(waiting):,} ledgers are not uploaded"
+            _raise_if_hindered(await read_status(driver, runtime.wall_ms()), problem)
             progressed_at = runtime.now()
         if left:
             await asyncio.sleep(POLL_SECONDS)
@@ -82,15 +84,30 @@ async def flush(driver: MetadataDriver, client: BookKeeper, progress: OnProgress
     return total
 
 
-def _raise_if_hindered(status: TierStatus | None, waiting: int) -> None:
+async def await_point(driver: MetadataDriver, runtime: Runtime) -> None:
+    """Wait until a complete recovery point has a backup that began after this call did. Raises as `flush` does."""
+    stored = StoredTierConfig(driver.tree, await cluster_directory(driver))
+    asked = await stored.update(lambda old: replace(old, flushes=old.flushes + 1))
+    check_at = runtime.now() + STALL_SECONDS
+    while (config := await require_enabled(driver)).flushed < asked.flushes:
+        if config.flushes < asked.flushes:
+            raise BucketUnavailable("the metadata was restored meanwhile; flush again")
+        if runtime.now() > check_at:
+            _raise_if_hindered(await read_status(driver, runtime.wall_ms()), "there is no new recovery point")
+            check_at = runtime.now() + STALL_SECONDS
+        await asyncio.sleep(POLL_SECONDS)
+
+
+def _raise_if_hindered(status: TierStatus | None, problem: str) -> None:
     """Raise `BucketError` if the status explains why uploads make no progress. A large ledger just takes long."""
-    problem = f"{waiting:,} ledgers are not uploaded"
     if status is None or status.state != "enabled":
         raise NotBucketOwner(f"{problem}, because tiering was disabled")
     if not status.workers:
         raise BucketUnavailable(f"{problem}, because autorecovery runs nowhere; start it")
     for server, reason in status.problems.items():
         raise BucketUnavailable(f"{problem}; {server} reports: {reason}")
+    if status.importing or status.ownership != Ownership.OWNER:
+        raise NotBucketOwner(f"{problem}, because this cluster does not own the bucket; see `bookkeeper tier status`")
 
 
 async def verify(driver: MetadataDriver, client: BookKeeper, progress: OnProgress) -> Verification:
@@ -118,7 +135,7 @@ async def _verify_ledger(tier: TierContext, metadata: LedgerMetadata, result: Ve
     record = tier_record(metadata)
     if record is None:
         return
-    upload = Upload(record.ledger, record.token)
+    upload = Upload.of(record)
     try:
         index = await tier.bucket.read_complete_index(upload)
         if not index.matches(metadata):

@@ -32,6 +32,7 @@ from ...runtime.concurrency import gather_bounded
 from ..fragments import bookies_of
 from .context import TierContext
 from .pairing import Pair, pairs
+from .placing import place_ledgers
 
 log = logging.getLogger(__name__)
 
@@ -51,19 +52,20 @@ async def import_after_restore(tier: TierContext) -> None:
     hold = await tier.restores.hold()
     hold_ms = hold.value.time_ms if hold else None
     config = await tier.config.update(lambda old: replace(old, importing=True))  # outlasts an end of the hold
+    if config.recovery is not None:
+        await place_ledgers(tier, config.recovery.machines)
     head = (await tier.bucket.read_head()).head
-    rolling = await tier.restores.roll_forward_state()
-    importer = _Importer(tier, head, config.position, will_roll_forward=rolling is not None and not rolling.value.done)
-
-    async with aclosing(pairs(tier.driver.ledgers, tier.bucket)) as pages:
-        async for page in pages:
-            await gather_bounded(importer.update, [pair for pair in page if pair.metadata], REQUESTS_AT_ONCE)
-            await importer.create([pair.objects for pair in page if pair.metadata is None])
+    is_drill = config.ownership is Ownership.DRILL
+    is_new_site = not head.disks and head.is_written_by(config)
+    if not (is_drill or is_new_site):  # for those, all later uploads are the earlier site's, from after the cut
+        await _import_uploads(tier, head, config.position)
 
     def as_imported(old: TierConfig) -> TierConfig:
-        new = replace(old, importing=False, imported_hold_ms=hold_ms, scans=old.scans + 1)
-        if head.is_written_by(old):
+        new = replace(old, importing=False, imported_hold_ms=hold_ms, imported=head.position, scans=old.scans + 1)
+        if is_drill or head.is_written_by(old):
             return new
+        if 0 < old.position.generation < head.site_generation:
+            return replace(new, ownership=Ownership.TAKEN_OVER)
         return replace(new, ownership=Ownership.UNCLAIMED, position=head.position)
 
     current = await tier.restores.hold()
@@ -71,6 +73,14 @@ async def import_after_restore(tier: TierContext) -> None:
     if not was_restored_again:
         await tier.config.update(as_imported)
         log.info("imported the uploads in %s into the restored metadata", tier.bucket.url)
+
+
+async def _import_uploads(tier: TierContext, head: Head, known: Position) -> None:
+    importer = _Importer(tier, head, known, will_roll_forward=await tier.restores.awaits_roll_forward())
+    async with aclosing(pairs(tier.driver.ledgers, tier.bucket)) as pages:
+        async for page in pages:
+            await gather_bounded(importer.update, [pair for pair in page if pair.metadata], REQUESTS_AT_ONCE)
+            await importer.create([pair.objects for pair in page if pair.metadata is None])
 
 
 async def import_for_claim(tier: TierContext, head: Head, shared: Position) -> int:
@@ -119,6 +129,8 @@ class _Importer:
         assert pair.metadata is not None
         record = tier_record(pair.metadata)
         if await self.adopt_newest(pair) or record is None:
+            return
+        if record.place is not None:  # its objects are those of a recovery point, which reads check
             return
         index_key = keys.Upload(record.ledger, record.token).index_key
         if index_key in pair.objects.sizes or index_key in (await self._tier.bucket.objects_of(record.ledger)).sizes:

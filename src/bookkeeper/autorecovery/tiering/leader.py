@@ -1,4 +1,4 @@
-"""The work on the bucket that one process does for the cluster: `head`, imports, sweeps and the end of disabling.
+"""The work on the bucket that one process does for the cluster: `head`, imports, sweeps and recovery points.
 
 The leader is the first worker by name that can use the bucket. Nothing depends on there being only one.
 """
@@ -10,6 +10,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing
 from dataclasses import replace
+from typing import Protocol
 
 from ...bucket.head import Head
 from ...client.cluster_clock import ClusterClock
@@ -29,11 +30,26 @@ QUIET_PERIODS = 2.5
 """For how many of its periods `head` must stay unchanged before a restored cluster takes its owner to be gone."""
 
 
+class PointKeeper(Protocol):
+    """The leader's work on recovery points. A higher layer supplies it, because it backs up streams and topics."""
+
+    @property
+    def error(self) -> str:
+        """Why it fails at present, or an empty string."""
+
+    async def run(self) -> None:
+        """Work until cancelled."""
+
+
+NewPointKeeper = Callable[[TierContext], PointKeeper]
+
+
 class Leader:
     """Runs the leader's duties until cancelled."""
 
-    def __init__(self, tier: TierContext) -> None:
+    def __init__(self, tier: TierContext, points: PointKeeper | None) -> None:
         self._tier = tier
+        self._points = points
         self._clock = ClusterClock(tier.client)
         self._errors: dict[str, str] = {}
         self._head_due = float("-inf")
@@ -43,10 +59,13 @@ class Leader:
     @property
     def error(self) -> str:
         """Why a duty fails at present, or an empty string."""
-        return next(iter(self._errors.values()), "")
+        return next(iter(self._errors.values()), self._points.error if self._points else "")
 
     async def run(self) -> None:
-        await first_completed([self._repeat("own", self._keep_ownership), self._repeat("sweep", self._sweep_if_due)])
+        duties = [self._repeat("own", self._keep_ownership), self._repeat("sweep", self._sweep_if_due)]
+        if self._points is not None:
+            duties.append(self._points.run())
+        await first_completed(duties)
 
     async def _repeat(self, verb: str, step: Callable[[TierConfig], Awaitable[bool]]) -> None:
         """Call `step` each round. It returns False if it was not due, in which case its last error stays."""
@@ -72,7 +91,7 @@ class Leader:
             await import_after_restore(tier)
         elif config.state is TierState.DISABLING:
             await self._finish_disabling()
-        elif config.state is not TierState.ENABLED:
+        elif config.state is not TierState.ENABLED or config.ownership is Ownership.DRILL:
             pass
         elif config.ownership is Ownership.UNCLAIMED:
             await self._resume_if_quiet(config)

@@ -15,7 +15,7 @@ from ...metadata.cluster_state.tier_config import StoredTierConfig, TierConfig, 
 from ...metadata.cluster_state.tier_reports import WorkerReport, worker_reports
 from ...runtime.tasks import first_completed, guarded
 from .context import TierContext, open_tier
-from .leader import Leader
+from .leader import Leader, NewPointKeeper
 from .worker import Worker
 
 log = logging.getLogger(__name__)
@@ -26,7 +26,8 @@ RETRY_SECONDS = 5.0
 class Tiering:
     """The tiering worker of one process, and the leader while that worker is the first. `own` names the process."""
 
-    def __init__(self, driver: MetadataDriver, client: BookKeeper, own: str) -> None:
+    def __init__(self, driver: MetadataDriver, client: BookKeeper, own: str, new_points: NewPointKeeper | None) -> None:
+        self._new_points = new_points
         self._driver = driver
         self._client = client
         self._own = own
@@ -101,7 +102,7 @@ class Tiering:
     async def _lead_while_first(self, tier: TierContext, worker: Worker) -> None:
         while True:
             await self._await_rank(worker, is_first=True)
-            self._leader = Leader(tier)
+            self._leader = Leader(tier, self._new_points(tier) if self._new_points else None)
             try:
                 await first_completed([self._leader.run(), self._await_rank(worker, is_first=False)])
             finally:

@@ -22,7 +22,7 @@ class TierStatus:
     state: str
     """`checking`, `enabled`, `disabling` or `disabled`."""
     ownership: str
-    """`owner`; or `unclaimed` after a restore, `lost` to a copy of the cluster, or `taken over` by another site."""
+    """`owner`; `unclaimed` after a restore; `lost` to a copy; `taken over` by another site; or `drill`."""
     contested: bool = False
     """Whether a copy of the cluster has used the bucket, so that nothing is deleted until one of the two claims it."""
     importing: bool = False
@@ -49,6 +49,11 @@ class TierStatus:
     sweep_age_seconds: float = 0.0
     """The time since unneeded objects were last searched for."""
     deletions_stalled: bool = False
+    recovery_point_ms: int | None = None
+    """The time up to which a new site would get all acknowledged entries from the bucket, or None without a point."""
+    recovery_point_age_seconds: float | None = None
+    incomplete_ledgers: int = 0
+    """How many ledgers may lack acknowledged entries from before that time."""
     problems: dict[str, str] = field(default_factory=dict)
     """By server, why it cannot use the bucket or do its work."""
 
@@ -70,10 +75,11 @@ async def read_status(driver: MetadataDriver, now_ms: int) -> TierStatus | None:
     problems |= {f"autorecovery {each.server}": each.error or each.leader_error or each.failure for each in workers}
 
     is_enabled = config.state is TierState.ENABLED
+    point_ms = config.point_ms if is_enabled else None
     waiting_since_ms = min((each.waiting_since_ms or now_ms for each in workers), default=now_ms)
     sweep_age = max(0.0, (now_ms - config.swept_ms) / 1000) if config.swept_ms else 0.0
     is_contested = config.contested or config.ownership is Ownership.LOST
-    is_overdue = sweep_age > STALLED_PERIODS * config.tuning.sweep_seconds
+    is_overdue = config.ownership is not Ownership.DRILL and sweep_age > STALLED_PERIODS * config.tuning.sweep_seconds
     return TierStatus(
         url=config.url,
         state=config.state.value,
@@ -93,5 +99,8 @@ async def read_status(driver: MetadataDriver, now_ms: int) -> TierStatus | None:
         recalling_ledgers=0 if is_enabled else sum(each.with_record for each in workers),
         sweep_age_seconds=sweep_age,
         deletions_stalled=is_enabled and (is_contested or is_overdue),
+        recovery_point_ms=point_ms,
+        recovery_point_age_seconds=None if point_ms is None else max(0.0, (now_ms - point_ms) / 1000),
+        incomplete_ledgers=config.incomplete_ledgers if is_enabled else 0,
         problems={server: problem for server, problem in problems.items() if problem},
     )

@@ -6,6 +6,9 @@ next one, a day later, deletes the ones that it finds unneeded again, if all of 
 - No restore is known or suspected, because a restored store lacks ledgers that were never deleted.
 - A write of `head` succeeds, so the store has not gone back, and no other cluster has used the bucket.
 - A bookie of the owner's site is running, and no other cluster has contested the bucket.
+- The backup of the published recovery point began after the first finding, so that point cannot name the upload.
+
+The objects of recovery points go in the same way (`point_objects`).
 """
 
 from __future__ import annotations
@@ -19,16 +22,18 @@ from dataclasses import dataclass, replace
 from ...bucket import keys
 from ...bucket.bucket import LedgerObjects
 from ...bucket.damage import report_damage
+from ...bucket.head import Head, Point
 from ...bucket.keys import GarbageList, Upload
 from ...client.cluster_clock import ClusterClock, Reading
 from ...errors import BucketError, CorruptMetadata, DamagedObject, NoSuchLedger, NoSuchObject
-from ...metadata.cluster_state.tier_config import TierConfig
-from ...metadata.cluster_state.tier_record import TierRecord, UploadState, tier_record
+from ...metadata.cluster_state.tier_config import Position, TierConfig
+from ...metadata.cluster_state.tier_record import TierRecord, needs_upload, tier_record
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...record_format import RecordFormat, Style
 from ...runtime.concurrency import gather_bounded
 from .context import TierContext
 from .pairing import Pair, pairs
+from .point_objects import PointObjects
 
 log = logging.getLogger(__name__)
 
@@ -43,7 +48,11 @@ class SweepHalted(BucketError):
 
 @dataclass(frozen=True, slots=True)
 class _Garbage:
-    uploads: list[Upload]
+    position: Position
+    """That of `head` after the findings."""
+    uploads: list[tuple[int, str]]
+    """The ledger id and the token of each."""
+    point_objects: list[str]
 
 
 _GARBAGE = RecordFormat(_Garbage, "list of unneeded uploads", Style.COMPACT)
@@ -70,12 +79,16 @@ class Sweep:
 
     async def run(self, now: Reading) -> None:
         """Sweep the whole bucket. Raises `BucketError` and `MetadataError`."""
-        await self._check_safety()
-        used_lists, listed_before = await self._read_lists(now)
+        head = await self._check_safety()
+        used_lists, earlier = await self._read_lists(now, head.point)
+        listed_before = {Upload(*each) for garbage in earlier for each in garbage.uploads}
+        objects_before = {key for garbage in earlier for key in garbage.point_objects}
 
         unneeded: list[Upload] = []
+        points = PointObjects(self._bucket)
         async with aclosing(pairs(self._tier.driver.ledgers, self._bucket)) as pages:
             async for page in pages:
+                points.keep_for([pair.metadata for pair in page if pair.metadata])
                 for found in await gather_bounded(self._examine, page, REQUESTS_AT_ONCE):
                     unneeded += found
 
@@ -86,20 +99,30 @@ class Sweep:
         for start in range(0, len(groups), LEDGERS_PER_CHECK):
             await self._delete(groups[start : start + LEDGERS_PER_CHECK])
 
-        ended_ms = await self._store_list([upload for upload in unneeded if upload not in listed_before])
+        unneeded_objects = await points.unneeded(head)
+        doomed_objects = [key for key in unneeded_objects if key in objects_before]
+        for start in range(0, len(doomed_objects), LEDGERS_PER_CHECK):
+            some = doomed_objects[start : start + LEDGERS_PER_CHECK]
+            await self._check_safety()
+            await gather_bounded(self._bucket.delete, some, REQUESTS_AT_ONCE)
+
+        new_uploads = [(upload.ledger_id, upload.token) for upload in unneeded if upload not in listed_before]
+        new_objects = [key for key in unneeded_objects if key not in objects_before]
+        position = (await self._tier.owner.confirm()).position
+        ended_ms = await self._store_list(_Garbage(position, new_uploads, new_objects))
         await gather_bounded(self._bucket.delete, used_lists, REQUESTS_AT_ONCE)
         # The workers then scan too, which finds a ledger that was deleted and created again between two searches.
         await self._tier.config.update(lambda old: replace(old, swept_ms=ended_ms, scans=old.scans + 1))
 
     # --- lists of earlier sweeps ---
 
-    async def _read_lists(self, now: Reading) -> tuple[list[str], set[Upload]]:
-        """Return the keys of the lists that this sweep uses up, and the uploads in those that count.
+    async def _read_lists(self, now: Reading, point: Point | None) -> tuple[list[str], list[_Garbage]]:
+        """Return the keys of the lists that this sweep uses up, and those among them that count.
 
         A list of another generation may be another cluster's, and one from the future has an unknown age.
         """
         used: list[str] = []
-        uploads: set[Upload] = set()
+        counting: list[_Garbage] = []
         async with aclosing(self._bucket.objects(keys.GARBAGE)) as listing:
             stored = [found async for found in listing]
         for key, size in stored:
@@ -111,16 +134,18 @@ class Sweep:
             elif _has_passed(self._config, name.time_ms, now):
                 used.append(key)
                 with suppress(NoSuchObject, zlib.error, CorruptMetadata):  # its uploads then wait for another sweep
-                    uploads.update(_GARBAGE.decode(zlib.decompress(await self._bucket.get(key, size)), key).uploads)
-        return used, uploads
+                    counting.append(_GARBAGE.decode(zlib.decompress(await self._bucket.get(key, size)), key))
+        if not all(_is_forgotten_by(point, garbage) for garbage in counting):
+            raise SweepHalted("the recovery point is older than the last sweep; see `bookkeeper tier status`")
+        return used, counting
 
-    async def _store_list(self, uploads: list[Upload]) -> int:
-        """Store the uploads that are newly found unneeded, and return the time from which their period counts."""
+    async def _store_list(self, garbage: _Garbage) -> int:
+        """Store the objects that are newly found unneeded, and return the time from which their period counts."""
         now = await self._clock.read()
         if now is None:
             raise SweepHalted("too few bookies respond to agree on the time")
-        if uploads:
-            data = zlib.compress(_GARBAGE.encode(_Garbage(uploads)))
+        if garbage.uploads or garbage.point_objects:
+            data = zlib.compress(_GARBAGE.encode(garbage))
             await self._bucket.create(GarbageList(self._generation, now.latest).key, data)
         return now.latest
 
@@ -180,8 +205,8 @@ class Sweep:
             log.debug("deleting %s, which no ledger needs", key)
             await self._bucket.delete(key)
 
-    async def _check_safety(self) -> None:
-        """Raise `BucketError` unless what the store has shown so far justifies deletions."""
+    async def _check_safety(self) -> Head:
+        """Return `head`. Raises `BucketError` unless what the store has shown so far justifies deletions."""
         tier = self._tier
         if await tier.restores.hold_or_suspicion() is not None:
             raise SweepHalted("the metadata store was or may have been restored; run `bookkeeper doctor`")
@@ -195,12 +220,18 @@ class Sweep:
             raise SweepHalted(
                 "a copy of this cluster has used the bucket; run `bookkeeper tier claim` on the right one"
             )
+        return head
+
+
+def _is_forgotten_by(point: Point | None, garbage: _Garbage) -> bool:
+    """Return whether a recovery point, and so each later one, has a backup that began after a sweep's findings."""
+    return point is None or keys.position_of(point.backup) >= garbage.position
 
 
 def _stored_record(metadata: LedgerMetadata) -> TierRecord | None:
     """Return the tier record of a ledger whose upload is relied on."""
     record = tier_record(metadata)
-    return record if record is not None and record.state is UploadState.STORED else None
+    return None if needs_upload(metadata) else record
 
 
 def _has_size(objects: LedgerObjects, upload: Upload, size: int) -> bool:

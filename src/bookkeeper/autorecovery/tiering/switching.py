@@ -50,6 +50,7 @@ async def enable(driver: MetadataDriver, client: BookKeeper, url: str, tuning: T
         old = before.value if before else None
         if old is not None and old.state is TierState.ENABLED and old.url == url:
             return
+        refuse_drill(old, "use a bucket")
         if old is not None and old.state in (TierState.ENABLED, TierState.DISABLING):
             raise UnsafeOperationError(f"the cluster still uses {old.url}; let `bookkeeper tier disable` finish first")
         if await tier.restores.hold_or_suspicion() is not None:
@@ -158,6 +159,7 @@ async def claim(driver: MetadataDriver, client: BookKeeper, *, force: bool = Fal
     Without `force`, refuses if another cluster seems to be running, or has ledgers that the claim would give up.
     """
     config = await require_enabled(driver)
+    refuse_drill(config, "claim the bucket")
     async with open_tier(driver, client, config.url) as tier:
         stored = await tier.bucket.find_head()
         if stored is not None and await tier.restores.awaits_import():
@@ -246,6 +248,15 @@ async def require_enabled(driver: MetadataDriver) -> TierConfig:
     if config is None or config.state is not TierState.ENABLED:
         raise UnsafeOperationError("the cluster has no bucket; set one with `bookkeeper tier enable URL`")
     return config
+
+
+def refuse_drill(config: TierConfig | None, action: str) -> None:
+    """Raise `UnsafeOperationError` if the cluster is a drill, which must change nothing that its original needs."""
+    if config is not None and config.ownership is Ownership.DRILL:
+        raise UnsafeOperationError(
+            f"this cluster is a drill, so it cannot {action}; to replace the site, start from the bucket again, "
+            "without --drill"
+        )
 
 
 async def _stored_config(driver: MetadataDriver) -> StoredTierConfig:

@@ -10,12 +10,10 @@ once a ledger has an intact upload, no earlier attempt can succeed, and the swee
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Collection
+from collections.abc import Collection
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from functools import partial
-from itertools import takewhile
-from typing import NamedTuple
 
 from ...bucket.bucket import Bucket
 from ...bucket.damage import request_scan
@@ -41,22 +39,12 @@ from ...protocol.checked_entries import join_entries
 from ...types import BookieId
 from ..checker import digest_of
 from ..copying.sources import Sources
-from ..fragments import Fragment, fragments_of
+from ..fragments import fragments_of
 from .context import TierContext
+from .reading import Run, read_blocks
 
 INLINE_BYTES = 256 << 10
 """A ledger that is one block of at most this size is stored in its index, which saves a request per access."""
-READ_BYTES = 1 << 20
-BATCH_ENTRIES = 20_000
-SINGLE_READS = 256
-"""The most entries that are requested at once where batch reads fail."""
-
-
-class Run(NamedTuple):
-    """Consecutive entries, with their digests."""
-
-    first_entry: int
-    entries: list[bytes]
 
 
 async def upload_ledger(
@@ -75,8 +63,9 @@ async def upload_ledger(
     assert needs_upload(metadata)
     upload = new_upload(metadata.ledger_id, position, tier.runtime.random("upload tokens"))
     writer = _ObjectWriter(tier.bucket, upload, tuning.part_bytes)
-    async with aclosing(_read_runs(tier.client.context, metadata, avoided, tuning.block_bytes)) as runs:
-        async for run in _in_blocks(runs, tuning.block_bytes):
+    entry_ids = range(metadata.last_entry_id + 1)
+    async with aclosing(read_blocks(tier.client.context, metadata, entry_ids, avoided, tuning.block_bytes)) as runs:
+        async for run in runs:
             await writer.add(run)
     index = await writer.finish(metadata)
     assert index.matches(metadata)
@@ -120,60 +109,6 @@ async def probe_entry(context: ClientContext, metadata: LedgerMetadata, entry_id
         is_lost = fragment.lost is not None and entry_id in fragment.lost
         if fragment.first <= entry_id <= fragment.last and not is_lost:
             await Sources(context, replicas, fragment, ()).read([entry_id])
-
-
-async def _read_runs(
-    context: ClientContext, metadata: LedgerMetadata, avoided: Collection[BookieId], read_bytes: int
-) -> AsyncGenerator[Run, None]:
-    """Yield all entries in order, verified, except those whose loss was accepted. Raises `ReadError`."""
-    replicas = Replicas(context, metadata, digest_of(metadata))
-    read_bytes = min(read_bytes, READ_BYTES)
-    entry_size = 1 + metadata.length // max(metadata.last_entry_id + 1, 1)
-    single_reads = min(SINGLE_READS, 1 + read_bytes // entry_size)
-    for whole in fragments_of(metadata, metadata.last_entry_id):
-        fragment = whole.part(0, metadata.last_entry_id)
-        sources = Sources(context, replicas, fragment, avoided)
-        indexes = range(metadata.ensemble_size)
-        entry_id = fragment.first
-        while entry_id <= fragment.last:
-            wanted = _next_range(fragment, entry_id)
-            if not wanted:
-                entry_id += 1
-                continue
-            found = await sources.read_batch(entry_id, len(wanted), read_bytes, indexes)
-            if entry_id not in found:
-                found = await sources.read(wanted[:single_reads])
-            entries = [found[each] for each in takewhile(found.__contains__, wanted)]
-            yield Run(entry_id, entries)
-            entry_id += len(entries)
-
-
-def _next_range(fragment: Fragment, first: int) -> range:
-    """Return the ids for one batch read, up to a lost entry. It is empty if `first` itself is lost."""
-    ids = range(first, min(first + BATCH_ENTRIES, fragment.last + 1))
-    lost = fragment.lost
-    if lost is None:
-        return ids
-    return range(first, next((each for each in ids if each in lost), ids.stop))
-
-
-async def _in_blocks(runs: AsyncGenerator[Run, None], block_bytes: int) -> AsyncGenerator[Run, None]:
-    """Join adjacent runs until they have most of `block_bytes`. A full batch read has a little less than its limit."""
-    block: Run | None = None
-    size = 0
-    async for run in runs:
-        if block is not None:
-            is_adjacent = run.first_entry == block.first_entry + len(block.entries)
-            if not is_adjacent or size > block_bytes // 2:
-                yield block
-                block = None
-        if block is None:
-            block = Run(run.first_entry, [])
-            size = 0
-        block.entries.extend(run.entries)
-        size += sum(map(len, run.entries))
-    if block is not None:
-        yield block
 
 
 class _ObjectWriter:

@@ -109,9 +109,13 @@ class Worker:
             return least_pause
         if config.state is not TierState.ENABLED:
             await self._recall(config)
-        elif config.is_active and not self._error and await self._upload_due(config):
+        elif config.is_active and not self._error and await self._may_upload(config) and await self._upload_due(config):
             return 0.0
         return min(max(least_pause, SEARCH_PAUSE_FACTOR * search_seconds), LONGEST_PAUSE_ROUNDS * least_pause)
+
+    async def _may_upload(self, config: TierConfig) -> bool:
+        """Return False while a new site rolls forward, which relies on the tier records that it has started with."""
+        return config.recovery is None or not await self._tier.restores.awaits_roll_forward()
 
     async def _probe(self, config: TierConfig) -> None:
         if self._probed != config.roll_call:

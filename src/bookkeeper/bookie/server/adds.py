@@ -23,6 +23,7 @@ from ..journal.journals import key_record_if_due
 from ..ledgers import BookieLedger, LedgerTable
 from .call import Call
 from .connection import ADDS_BLOCKED, Connection, Server
+from .cuts import Cuts
 from .error_status import ADD, status_of
 
 _RECOVERY_ADD: Final = int(Flags.RECOVERY_ADD)
@@ -51,6 +52,7 @@ class AddPath:
         self._permits = server.limits.add_permits
         self._scheduler = server.scheduler
         self._max_blocked = config.maxPendingAddRequestsPerThread
+        self.cuts: Cuts = Cuts(context.runtime)
 
     def handle(self, connection: Connection, batch: AddBatch, started: float) -> None:
         """Execute a batch of adds. Under backpressure, queue them behind the connection's other blocked adds."""
@@ -146,7 +148,7 @@ class AddPath:
         self._permits.acquire(len(batch))
         connection.journal_adds += len(batch)
         self._scheduler.count_journal_adds(connection.peer, size, len(batch))
-        done = partial(self._acknowledge, connection, batch, size, started)
+        done = self.cuts.note(batch, partial(self._acknowledge, connection, batch, size, started))
         if self._journal_entries:
             deferred = bool(batch.write_flags & _DEFERRED_SYNC) and not batch.flags & _RECOVERY_ADD
             journal.append(pieces, size, key_records + len(batch), done, ack_before_sync=deferred)

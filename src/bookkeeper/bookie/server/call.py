@@ -27,6 +27,7 @@ EMPTY_RESPONSES: dict[type[m.Request], Callable[[Status, Any], Response]] = {
     m.ForceLedgerRequest: lambda status, force: m.ForceLedgerResponse(status, force.ledger_id),
     m.GetBookieInfoRequest: lambda status, _: m.GetBookieInfoResponse(status),
     m.GetListOfEntriesRequest: lambda status, get: m.GetListOfEntriesResponse(status, get.ledger_id),
+    m.CutRequest: lambda status, _: m.CutResponse(status),
     m.StartTlsRequest: lambda status, tls: m.HeaderOnlyResponse(status, m.Operation.START_TLS, priority=tls.priority),
     m.AuthRequest: lambda status, auth: m.HeaderOnlyResponse(status, m.Operation.AUTH, priority=auth.priority),
     m.UnsupportedRequest: lambda status, other: m.HeaderOnlyResponse(status, other.operation, priority=other.priority),

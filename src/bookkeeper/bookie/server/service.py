@@ -17,6 +17,7 @@ from ...protocol.codec import decode_adds
 from ...protocol.identity import QUESTION, BookieIdentity
 from ...protocol.messages import Status
 from ...runtime import TaskScope
+from ...security.access import Role
 from ...security.settings import BookieSecurity
 from ..host.disks import DiskMonitor
 from .adds import AddPath
@@ -117,8 +118,23 @@ class RequestService:
                 self._journaled.write_lac(connection, call)
             case m.ForceLedgerRequest():
                 self._journaled.force(connection, call)
+            case m.CutRequest():
+                self._cut(connection, call)
             case _:
                 self.reads.handle(connection, call)
+
+    def _cut(self, connection: Connection, call: Call[m.CutRequest]) -> None:
+        """Execute a step of a cut. It delays every writer, so the role `write` may not ask for one."""
+        cuts, request = self.adds.cuts, call.request
+        if connection.holder is not None and connection.holder.role is not Role.FULL:
+            connection.send(call.status_response(Status.EUA))
+        elif not self.context.bucket_link.serves:
+            connection.send(call.status_response(Status.EBADREQ))
+        elif request.hold_ms > 0:
+            cuts.hold(request.number, request.hold_ms / 1000)
+            connection.send(call.status_response(Status.EOK))
+        else:
+            connection.send(call.response(cuts.release(request.number)))
 
     def _dispatch_extension(self, connection: Connection, request: push.ToBookie) -> None:
         match request:

@@ -46,7 +46,7 @@ class Candidate(NamedTuple):
     def of(cls, metadata: LedgerMetadata) -> Candidate:
         record = tier_record(metadata)
         assert record is not None
-        return cls(metadata, Upload(metadata.ledger_id, record.token))
+        return cls(metadata, Upload.of(record))
 
     @property
     def ledger_id(self) -> int:
@@ -104,6 +104,8 @@ class Evictor:
     # --- the conditions ---
 
     async def _has_complete_upload(self, candidate: Candidate) -> bool:
+        if candidate.upload.place is not None:  # it still depends on the objects of a recovery point
+            return False
         try:
             index = await self._link.bucket().read_complete_index(candidate.upload)
             if not index.matches(candidate.metadata):

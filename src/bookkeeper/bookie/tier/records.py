@@ -89,7 +89,7 @@ class TierRecords:
         if metadata is None or (record := tier_record(metadata)) is None:
             return None
 
-        found = Uploaded(metadata, Upload(ledger_id, record.token), lost_entries(metadata), began)
+        found = Uploaded(metadata, Upload.of(record), lost_entries(metadata), began)
         self._cached[ledger_id] = found
         if len(self._cached) > MAX_CACHED:
             del self._cached[next(iter(self._cached))]

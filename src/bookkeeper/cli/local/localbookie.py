@@ -24,6 +24,7 @@ from ...version import install_hint
 from ..logs import log_warnings
 from ..output import EXIT_USAGE, cli_errors, counted, execute, fail, print_line, print_notice
 from ..session import Stop, stoppable
+from ..site_options import SiteOptions
 
 SMALL_FILES = {"journalPreAllocSizeMB": 2, "dbStorage_reservedSpaceMb": 2}
 """Settings that reduce preallocation, which by default takes about 100 MB per bookie."""
@@ -38,6 +39,7 @@ PortBaseOption = Annotated[
 
 
 def localbookie(
+    site: SiteOptions,
     count: Annotated[int, typer.Argument(min=1, max=64, help="Number of bookies.")] = 3,
     directory: Annotated[
         Path | None,
@@ -77,6 +79,9 @@ def localbookie(
     remove the cluster, stop it and delete the directory.
     """
     log_warnings()
+    request = site.request()
+    if request is not None and bucket is not None:
+        fail("pass either --bucket or --from-bucket", EXIT_USAGE)
     with contextlib.ExitStack() as stack:
         if directory is None:
             directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bookkeeper-")))
@@ -95,6 +100,12 @@ def localbookie(
         made = LocalSpark(chosen.absolute() / "spark", spark) if spark else None
         store = _store(chosen, zookeeper, etcd)
         make = partial(LocalCluster, directory=chosen, count=count, port_base=port_base, settings=settings, http=web)
+        if request is not None:
+            from ...sites.local import fill_store
+            from .site import local_site
+
+            make = partial(make, fill_store=partial(fill_store, request, print_notice))
+            services.insert(0, partial(local_site, url=request.url))
         execute(lambda runtime: _local(lambda uri: make(runtime, uri=uri, initial=SMALL_FILES), store, made, services))
 
 

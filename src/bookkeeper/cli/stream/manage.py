@@ -13,8 +13,9 @@ from ...runtime import Runtime
 from ...streams.dlsn import position_text
 from ...streams.formats.segment import SegmentMetadata
 from ...topics.usage import Usage, stream_usage
+from ...units import date_text
 from ..options import ForceOption, JsonOption
-from ..output import confirm, counted, date_text, fail, print_json, print_line, print_notice, print_table
+from ..output import confirm, counted, fail, print_json, print_line, print_notice, print_table
 from .common import (
     IgnoreTopicOption,
     NamespaceOptions,

@@ -10,8 +10,9 @@ from ... import Namespace
 from ...runtime import Runtime
 from ...runtime.concurrency import gather_bounded
 from ...streams.formats.sink_marker import Marker
+from ...units import date_text
 from ..options import ForceOption, JsonOption
-from ..output import confirm, date_text, print_json, print_notice, print_table
+from ..output import confirm, print_json, print_notice, print_table
 from .common import NamespaceOptions
 
 READ_AT_ONCE = 100

@@ -26,6 +26,7 @@ from ...protocol.messages import (
     AddRequest,
     AuthRequest,
     BatchReadRequest,
+    CutRequest,
     ForceLedgerRequest,
     GetBookieInfoRequest,
     GetListOfEntriesRequest,
@@ -124,6 +125,7 @@ _OPERATIONS: dict[type, Operation] = {
     ForceLedgerRequest: Operation.FORCE_LEDGER,
     GetBookieInfoRequest: Operation.GET_BOOKIE_INFO,
     GetListOfEntriesRequest: Operation.GET_LIST_OF_ENTRIES_OF_LEDGER,
+    CutRequest: Operation.CUT,
 }
 
 

@@ -12,6 +12,10 @@ from ..wording import counted, duration, examples, listed
 OVERDUE_SECONDS = 3600.0
 """How long a closed ledger may wait for its upload. The alert `BucketUploadsOverdue` has the same limit."""
 
+STALE_POINT_SECONDS = 300.0
+"""The age from which a recovery point counts as stale. The alert `RecoveryPointStale` has the same limit."""
+
+SITE_GUIDE = "docs/recover/site.md"
 GUIDE = "docs/recover/bucket.md"
 
 
@@ -24,6 +28,9 @@ def bucket_findings(status: TierStatus) -> list[Finding]:
         contested,
         unclaimed,
         no_worker,
+        stale_point,
+        incomplete_point,
+        drill,
         uploads_overdue,
         deletions_stalled,
         disabling,
@@ -71,7 +78,9 @@ def contested(snapshot: Snapshot) -> Finding | None:
 
 def unclaimed(snapshot: Snapshot) -> Finding | None:
     tier = _enabled(snapshot)
-    if tier is None or not (tier.importing or tier.ownership == Ownership.UNCLAIMED):
+    if tier is None or tier.ownership == Ownership.DRILL:
+        return None
+    if not (tier.importing or tier.ownership == Ownership.UNCLAIMED):
         return None
     step = f"is importing the uploads in {tier.url}" if tier.importing else f"does not own {tier.url}"
     return Finding(
@@ -140,9 +149,51 @@ def no_worker(snapshot: Snapshot) -> Finding | None:
     )
 
 
+def stale_point(snapshot: Snapshot) -> Finding | None:
+    tier = _enabled(snapshot)
+    if tier is None or tier.ownership in (Ownership.DRILL, Ownership.TAKEN_OVER):
+        return None
+    age = tier.recovery_point_age_seconds
+    advice = (
+        "resolve the other findings first. If ledgers are waiting for their uploads, as after enabling, the point "
+        f"follows them. Otherwise the cluster writes more than one process can upload (see {SITE_GUIDE})"
+    )
+    if age is None:
+        what = f"this cluster has published no recovery point in {tier.url} yet"
+        return Finding("bucket-no-recovery-point", Severity.NOTE, what, advice)
+    if age <= STALE_POINT_SECONDS:
+        return None
+    what = f"the recovery point is {duration(age)} old, so the loss of this site would lose all that is newer"
+    return Finding("bucket-recovery-point-stale", Severity.WARNING, what, advice)
+
+
+def incomplete_point(snapshot: Snapshot) -> Finding | None:
+    tier = _enabled(snapshot)
+    if tier is None or not tier.incomplete_ledgers:
+        return None
+    return Finding(
+        "bucket-recovery-point-incomplete",
+        Severity.WARNING,
+        f"the recovery point may lack acknowledged entries of {counted(tier.incomplete_ledgers, 'ledger')}",
+        "start the bookies that these ledgers need, or give their lost entries up with `bookkeeper losses`",
+    )
+
+
+def drill(snapshot: Snapshot) -> Finding | None:
+    tier = _enabled(snapshot)
+    if tier is None or tier.ownership != Ownership.DRILL:
+        return None
+    return Finding(
+        "bucket-drill",
+        Severity.NOTE,
+        f"this cluster is a drill, so it only reads {tier.url}, and nothing that is written here reaches the bucket",
+        f"destroy it within a day of its start, after which its objects can disappear (see {SITE_GUIDE})",
+    )
+
+
 def uploads_overdue(snapshot: Snapshot) -> Finding | None:
     tier = _enabled(snapshot)
-    if tier is None or tier.waiting_seconds <= OVERDUE_SECONDS:
+    if tier is None or tier.ownership == Ownership.DRILL or tier.waiting_seconds <= OVERDUE_SECONDS:
         return None
     return Finding(
         "bucket-uploads-overdue",

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from ...autorecovery.tiering.status import TierStatus
 from ...metadata.cluster_state.tier_config import Ownership, TierState
 from .exposition import Exposition
@@ -14,6 +16,9 @@ def tier_metrics(status: TierStatus, out: Exposition) -> None:
     if status.state == TierState.ENABLED:
         out.gauge("cluster_bucket_owned", status.ownership == Ownership.OWNER)
         out.gauge("cluster_bucket_contested", status.contested)
+        age = status.recovery_point_age_seconds
+        out.gauge("cluster_bucket_recovery_point_age_seconds", math.inf if age is None else age)
+        out.gauge("cluster_bucket_incomplete_ledgers", status.incomplete_ledgers)
     out.gauge("cluster_bucket_workers", status.workers)
     out.gauge("cluster_bucket_failing_servers", len(status.problems))
     out.gauge("cluster_bucket_damaged_ledgers", status.damaged_ledgers)

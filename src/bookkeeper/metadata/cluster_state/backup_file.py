@@ -6,6 +6,7 @@ import hashlib
 from base64 import b64decode, b64encode
 from codecs import BOM_UTF8
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
 from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, PlainSerializer, TypeAdapter, ValidationError
@@ -14,7 +15,7 @@ from ...errors import MetadataError
 from ...types import MAX_LEDGER_ID
 from ..values import LedgerLayout
 from .profile_list import ProfileList
-from .tier_config import Position, Tuning
+from .tier_config import Ownership, Position, Recovery, TierConfig, Tuning, restored_config
 
 VERSION = 1
 
@@ -45,6 +46,21 @@ class SavedBucket(_Line):
     url: str
     position: Position
     tuning: Tuning
+    recovery: Recovery | None = None
+    """Set in the backup that starts a new site, and in that site's backups until it has rolled forward."""
+    nonce: str = ""
+    """The random value in `head`, if the bucket was taken over for this backup."""
+
+    def restored(self) -> TierConfig:
+        """Return the configuration of a store that has loaded the backup."""
+        config = restored_config(self.url, self.position, self.tuning)
+        if self.recovery is None:
+            return config
+        ownership = Ownership.OWNER if self.nonce else Ownership.UNCLAIMED
+        if self.recovery.is_drill:
+            ownership = Ownership.DRILL
+        point_ms = self.recovery.cut_ms
+        return replace(config, ownership=ownership, nonce=self.nonce, point_ms=point_ms, recovery=self.recovery)
 
 
 class Header(_Line):

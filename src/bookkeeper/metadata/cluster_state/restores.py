@@ -112,6 +112,11 @@ class RestoreRecords:
             return None
         return state if state.value.hold_ms == hold.value.time_ms else None
 
+    async def awaits_roll_forward(self) -> bool:
+        """Return whether streams may lack their newest segments, because a restore has yet to roll forward."""
+        state = await self.roll_forward_state()
+        return state is not None and not state.value.done
+
     async def suspend_gc(self, hold: Hold) -> None:
         """Suspend garbage collection: create the hold, or widen an existing one that is only a suspicion."""
         while True:

@@ -44,6 +44,8 @@ class Ownership(StrEnum):
     """Another cluster with the same history has written `head`, without a claim."""
     TAKEN_OVER = "taken over"
     """Another cluster has claimed the bucket, so the bookies of this one are read-only."""
+    DRILL = "drill"
+    """This cluster was started from another one's bucket as a test. It only ever reads the bucket."""
 
 
 class Position(NamedTuple):
@@ -58,7 +60,11 @@ class Tuning:
     """The periods and sizes of tiering. They are stored so that all servers agree; only tests change them."""
 
     head_seconds: float = 60.0
-    """The interval at which the leader writes `head`."""
+    """The interval at which the leader writes `head`, and takes a cut."""
+    backup_periods: int = 5
+    """The shortest interval between the metadata backups in the bucket, in those periods."""
+    pack_periods: int = 60
+    """For how many of them an open ledger's entries stay in packs, before they get objects of their own."""
     round_seconds: float = 5.0
     """The shortest pause between a worker's searches for closed ledgers."""
     local_seconds: float = DAY_SECONDS
@@ -66,7 +72,22 @@ class Tuning:
     sweep_seconds: float = DAY_SECONDS
     """The interval between sweeps, and the least time between the two that must agree on a deletion."""
     block_bytes: int = 1 << 20
-    part_bytes: int = 16 << 20
+    part_bytes: int = 32 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class Recovery:
+    """The origin of a cluster that was started from a bucket (spec sites §5)."""
+
+    cut_ms: int
+    """The time of the recovery point."""
+    id_block: int
+    """Every earlier site's ledger ids are in lower blocks."""
+    machines: int
+    """On how many machines bookies must run, before the ledgers are given to them."""
+    is_drill: bool = False
+    incomplete: tuple[int, ...] = ()
+    """The first of the ledgers that may lack entries from before the cut."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,6 +119,20 @@ class TierConfig:
     """A counter that makes the workers examine every ledger again."""
     swept_ms: int = 0
     """When the last complete sweep ended, or else when the bucket was first owned."""
+    point_ms: int | None = None
+    """The time of the last recovery point that this cluster has published, or else that it has started from."""
+    incomplete_ledgers: int = 0
+    """How many ledgers may lack acknowledged entries in it."""
+    imported: Position = field(default_factory=Position)
+    """That of `head` at the last import. A recovery point up to there may be of another history than this store's."""
+    flushes: int = 0
+    """A counter that asks for a new backup and a cut at once."""
+    flushed: int = 0
+    """Its value before the backup of the last complete recovery point."""
+    access_ids: dict[str, int] = field(default_factory=dict)
+    """By path, the write id of each list of ACLs, users or quotas that the bucket has."""
+    recovery: Recovery | None = None
+    """Set from a start from the bucket until the next restore."""
     tuning: Tuning = field(default_factory=Tuning)
 
     @property

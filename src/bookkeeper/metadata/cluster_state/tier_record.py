@@ -46,6 +46,11 @@ class TierRecord:
     state: UploadState = UploadState.STORED
     unclaimed: bool | None = None
     """True while a stream's ledger that was imported after a restore has not been adopted by rolling forward."""
+    place: tuple[int, int] | None = None
+    """Set if the ledger has yet to be uploaded after a start from the bucket. `token` then names the manifest of the
+    recovery point, and this is the offset and size of the ledger's entry in it."""
+    is_cut_short: bool | None = None
+    """With `place`, True if the earlier site may have added entries to the ledger after the cut."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +64,7 @@ class LocalRetention:
     """Whether they keep it regardless, and repair restores lost copies."""
 
 
-_RECORD = RecordFormat(TierRecord, "tier record", Style.COMPACT, optional=["unclaimed"])
+_RECORD = RecordFormat(TierRecord, "tier record", Style.COMPACT, optional=["unclaimed", "place", "is_cut_short"])
 _RETENTION = RecordFormat(LocalRetention, "local retention", Style.COMPACT, optional=["evict_ms"])
 
 
@@ -75,9 +80,10 @@ def can_be_uploaded(metadata: LedgerMetadata) -> bool:
 
 
 def needs_upload(metadata: LedgerMetadata) -> bool:
-    """Return whether a ledger can be uploaded, and lacks an intact upload."""
+    """Return whether a ledger can be uploaded, and lacks an intact upload of its own."""
     record = tier_record(metadata)
-    return can_be_uploaded(metadata) and (record is None or record.state is not UploadState.STORED)
+    has_upload = record is not None and record.state is UploadState.STORED and record.place is None
+    return can_be_uploaded(metadata) and not has_upload
 
 
 def is_distinctive(metadata: LedgerMetadata) -> bool:

@@ -27,6 +27,8 @@ from ...metadata.cluster_state.backup_file import BackupError
 from ...runtime import Runtime
 from ...runtime.ports import HOST, free_port
 from ...security.cluster_ca import ClusterCa
+from ...sites.starting import write_site_backup
+from ...sites.takeover import SiteRequest
 from ..certificates import NodeCertificates
 from ..directory import NodeDirectory
 from ..join_file import JoinFile
@@ -56,8 +58,14 @@ class Former:
         self._progress = progress
         self._program = Program.find(runtime.environ())
 
-    async def create(self, hosts: Sequence[str], etcd_port: int, out: Path, backup: Path | None) -> list[Path]:
-        """Form a cluster on the first of `hosts`, and return the join files that were written to `out`."""
+    async def create(
+        self, hosts: Sequence[str], etcd_port: int, out: Path, source: Path | SiteRequest | None
+    ) -> list[Path]:
+        """Form a cluster on the first of `hosts`, and return the join files that were written to `out`.
+
+        Its metadata comes from a backup, or from a bucket. Without a `source`, it is empty.
+        """
+        backup = source if isinstance(source, Path) else None
         directory = self._directory
 
         def refuse_member() -> None:
@@ -72,7 +80,8 @@ class Former:
             refuse_member()
             record = directory.read_record()
             if backup is None and (record or directory.has_backups()):
-                raise UnsafeOperationError(f"{directory.path} has a node's data: pass --restore with a new backup")
+                remedy = "use an empty directory" if source else "pass --restore with a new backup"
+                raise UnsafeOperationError(f"{directory.path} has a node's data: {remedy}")
             if record and record.address not in (None, hosts[0]):
                 raise ConfigurationError(f"the node in {directory.path} is at {record.address}: name that host first")
             chosen = self._newest([backup]) if backup else None
@@ -82,6 +91,8 @@ class Former:
             await self._check_name(join)
             for path, each in files.items():
                 each.write(path, replace=True)
+            if isinstance(source, SiteRequest):  # last, because it makes the earlier site read-only
+                chosen = await write_site_backup(self._runtime, source, len(hosts), self._work / "site", self._say)
             await self._form(join, storage, chosen)
         return [*files]
 
@@ -198,7 +209,7 @@ class Former:
             else:
                 plan = await etcd.admin.plan_restore(backup, backup_directories=[self._directory.backups])
                 await etcd.admin.restore(plan, progress=self._progress)
-                if plan.backup.bucket:
+                if plan.backup.bucket and not backup.is_relative_to(self._work / "site"):
                     self._say(
                         f"the nodes will first import the uploads in {plan.backup.bucket}: "
                         "`bookkeeper tier status` shows when they have, and whether the bucket needs a claim"

@@ -89,6 +89,7 @@ _REQUESTS = (
         (_LEDGER,),
         (("partial", "partial"),),
     ),
+    _Form(Operation.CUT, m.CutRequest, "cutRequest", (("number", "number"), ("hold_ms", "holdMs"))),
 )
 
 _RESPONSES = (
@@ -128,6 +129,13 @@ _RESPONSES = (
         "getListOfEntriesOfLedgerResponse",
         (_LEDGER,),
         (("availability", "availabilityOfEntriesOfLedger"),),
+    ),
+    _Form(
+        Operation.CUT,
+        m.CutResponse,
+        "cutResponse",
+        (),
+        (("serial", "serial"), ("was_held", "wasHeld"), ("ends", "ends")),
     ),
 )
 

@@ -25,6 +25,8 @@ PARENTS_CHECKED = 200
 
 DROPPED = b"dropped"
 """The data of a stream's record `reused` once it has lost a segment. A coordinator clears it after its repair."""
+RECOVERED = b"recovered"
+"""A further word in that record of a coordinator's log, until a new site has retired its producers."""
 
 _LevelsBelow = dict[str, int | None]
 """Paths, each with the number of levels of records below it, or None if that is unknown. With 0 it needs no listing."""
@@ -243,6 +245,19 @@ async def note_dropped_segment(tree: RecordTree, paths: LogPaths, *, notify_coor
             tx.put(paths.reused, DROPPED)
         else:
             tx.make(paths.reused)  # leaves an existing record alone, and so keeps an earlier `DROPPED`
+
+    await transact(tree, note)
+
+
+async def note_recovered(tree: RecordTree, paths: LogPaths) -> None:
+    """Record that a coordinator's log lacks what an earlier site added after a cut. Raises `StreamNotFoundError`."""
+
+    async def note(tx: TreeTransaction) -> None:
+        if await tx.get(paths.version) is None:
+            raise paths.not_found()
+        node = await tx.get(paths.reused)
+        words = {RECOVERED, *(node.data.split() if node else ())}
+        tx.put(paths.reused, b" ".join(sorted(words)))
 
     await transact(tree, note)
 

@@ -60,6 +60,10 @@ PRODUCER_STATE = 0x10
 TIMES_BOUNDED = 0x20
 """In the status: the transaction ids are times, and no record's timestamp exceeds its id by more than `MAX_LEAD_MS`."""
 
+CUT_SHORT = 0x40
+"""In the status: a site was recovered while the segment was open, so the earlier site may have had further records in
+it. `last_entry` is then the ledger's last entry, even if that has only control records."""
+
 MAX_LEAD_MS = 10_000
 
 MAX_RECORDS = (1 << 31) - 1
@@ -264,6 +268,10 @@ class SegmentMetadata:
         """The ledger id if this segment's number may have been used before, else None. Record positions include this
         id, so that a position in an earlier segment with the same number is detected as stale."""
         return self.ledger_id if self.status & TAGGED else None
+
+    @property
+    def is_cut_short(self) -> bool:
+        return bool(self.status & CUT_SHORT)
 
     @property
     def time_confirmed(self) -> bool:

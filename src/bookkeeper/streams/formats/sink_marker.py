@@ -66,9 +66,11 @@ class Marker:
     """The time of the publish, in milliseconds since 1970."""
     targets: tuple[str, ...] | None = field(default=None, compare=False)
     """The streams of all the sink's batches, or directories that contain them. None if they are unknown."""
+    is_last_in_cut: bool | None = field(default=None, compare=False)
+    """True after a start from the bucket, until the next publish. The earlier site may have committed later epochs."""
 
 
-_FORMAT = RecordFormat(Marker, "sink marker", Style.SORTED, StreamMetadataError, optional=["targets"])
+_FORMAT = RecordFormat(Marker, "sink marker", Style.SORTED, StreamMetadataError, optional=["targets", "is_last_in_cut"])
 
 
 class Decision(StrEnum):
@@ -94,6 +96,12 @@ def decide(marker: Marker | None, key: PublishKey, *, reset: bool = False) -> De
     if _differ(marker.query, key.query):
         raise EpochConflictError(
             f"sink {key.sink} belongs to query {marker.query}, this is {key.query}: reset it, or use another name"
+        )
+    if marker.is_last_in_cut and key.epoch > marker.epoch + 1:
+        raise EpochConflictError(
+            f"sink {key.sink} lacks epochs {marker.epoch + 1} to {key.epoch - 1}, which were lost with the earlier "
+            f"site: rewind the query to epoch {marker.epoch + 1}, or go on without them after "
+            f"`bookkeeper stream sinks --delete {key.sink}`"
         )
     if marker.epoch < key.epoch:
         return Decision.PUBLISH

@@ -19,7 +19,15 @@ from ..catalog.offloads import Offloaded
 from ..dlsn import DLSN, position_text
 from ..formats.first_entry import legacy_tag, verifiable, with_own_ledger
 from ..formats.segment import SegmentMetadata, Survivors
-from ..segments.tags import is_from_other_history, ledger_ids
+from ..segments.tags import (
+    LOST_WITH_SITE,
+    end_tag,
+    follows_cut,
+    is_beyond_cut,
+    is_from_other_history,
+    ledger_ids,
+    ledger_in,
+)
 from .segment_list import first_retained
 
 
@@ -109,6 +117,9 @@ class Layout:
         holder = own if entry else previous
         if slot and None in (own, holder):  # in the stream's first entry, only its own ledger identifies a position
             holder = own
+        before = None if entry or slot else self.at(number - 1)
+        if before is not None and before.segment.is_cut_short:
+            holder = end_tag(before.segment)
         position = DLSN(number, entry, slot).tagged(holder)
         if extent and number > 1 and not entry and (slot or (previous is None and extent.segment.completed)):
             return with_own_ledger(position, own)
@@ -168,17 +179,25 @@ class Layout:
         """Return whether a metadata restore or a re-creation of the stream has made a position invalid."""
         return is_from_other_history(self.segments, self.anchored(position))
 
+    def _first_unseen(self, stale: DLSN) -> DLSN:
+        """Return the start of the first segment that was written after a position became stale."""
+        if is_beyond_cut(self.segments, self.anchored(stale)):
+            return DLSN(stale.segment + (self.anchored(stale)[1:] > (0, 0)), 0, 0)
+        # Ledger ids need not ascend along a stream, but all new ones are higher than the tag.
+        highest = max(ledger_in(stale.tag or 0), ledger_in(legacy_tag(stale) or 0))
+        read = (number for number, ledger_id in ledger_ids(self.segments) if ledger_id <= highest)
+        return DLSN(max((each for each in read if each < stale.segment), default=0) + 1, 0, 0)
+
     def resume(self, start: DLSN) -> tuple[DLSN, str | None]:
         """Return the position at which a read checkpointed at `start` can resume, and a message that explains why
         records may be skipped or repeated, for example after a truncation. The message is None if `start` is valid."""
         text, own = position_text(DLSN(*start)), self.at(start.segment)
         if self.is_stale(start):
-            # Ledger ids need not ascend along a stream, but all new ones are higher than the tag.
-            highest = max(start.tag or 0, legacy_tag(start) or 0)
-            read = (number for number, ledger_id in ledger_ids(self.segments) if ledger_id <= highest)
-            first = self.first_from(DLSN(max((each for each in read if each < start.segment), default=0) + 1, 0, 0))
+            unseen = self._first_unseen(start)
             why = f"the metadata was restored, or the stream was deleted and recreated, after the query reached {text}"
-            return first, why
+            if follows_cut(self.segments, unseen):
+                why = f"the query has reached {text}, which is {LOST_WITH_SITE}"
+            return self.first_from(unseen), why
         first = first_retained(self.segments, start)
         if start.segment > first.segment or (own is not None and _lacks_entry(own, start)):
             return self.earliest, f"it ends before {text}: the position is wrong, or it was deleted and recreated"

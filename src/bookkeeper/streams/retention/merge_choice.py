@@ -82,7 +82,7 @@ def mergeable(segments: Sequence[SegmentMetadata]) -> list[SegmentMetadata]:
     """Return the segments that may be merged if they are small.
 
     Writers identify the newest completed segment by its record, and brokers read their producers' state from the newest
-    one of a broker, so these two stay.
+    one of a broker, so these two stay. So does one that was cut short, which reveals the positions beyond the cut.
     """
     completed = list(takewhile(lambda each: each.completed, segments))
     with_state = max((each.number for each in completed if each.status & PRODUCER_STATE), default=0)
@@ -93,6 +93,7 @@ def mergeable(segments: Sequence[SegmentMetadata]) -> list[SegmentMetadata]:
         and each.version >= FIRST_WITH_SEQUENCE
         and min(each.sequence_id, each.last_entry) >= 0
         and each.number != with_state
+        and not each.is_cut_short
     ]
 
 

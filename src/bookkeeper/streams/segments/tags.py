@@ -6,6 +6,10 @@ carry a *tag*: the segment's ledger id, which is never reused. Other positions k
 
 A position's *anchor* is the segment of the preceding record. If the segment that now has the anchor's number has a
 different tag than the position, the position refers to records that no longer exist.
+
+A segment that was *cut short* by the loss of a site keeps its ledger id, so positions beyond its end have the right
+tag. They are stale all the same. That includes the start of the next segment, whose holder has read to the earlier
+site's end. So the new site issues that position with another tag, the segment's *end tag*.
 """
 
 from __future__ import annotations
@@ -17,6 +21,21 @@ from ..dlsn import DLSN, UNTAGGED, position_text
 from ..errors import StalePositionError
 from ..formats.segment import SegmentMetadata
 from .store import segments_from
+
+LOST_WITH_SITE = "beyond the point from which this site was recovered, so the records just before it may be lost"
+
+_END_BIT = 1 << 62
+"""Turns a ledger id into an end tag. No counter issues such an id."""
+
+
+def end_tag(segment: SegmentMetadata) -> int:
+    assert segment.is_cut_short
+    return segment.ledger_id | _END_BIT
+
+
+def ledger_in(tag: int) -> int:
+    """Return the ledger id in a tag, which may be an end tag."""
+    return tag if tag == UNTAGGED else tag & ~_END_BIT
 
 
 def needs_tag(previous: SegmentMetadata | None, ledger_id: int) -> bool:
@@ -42,12 +61,26 @@ def issued(segments: Sequence[SegmentMetadata], position: DLSN) -> DLSN:
     """
     number = _anchor(position)
     anchor = _numbered(segments, number + bool(segments and 0 < number == segments[0].number - 1))
-    return position if anchor is None else anchor.position_type(*position)
+    return position if anchor is None else _issue(anchor, position)
 
 
 def tagged_in(segment: SegmentMetadata, position: DLSN) -> DLSN:
     """Return a position in a segment or at its end, with the tag that a reader of that segment has there."""
-    return segment.member(min(max(_anchor(position), segment.number), segment.last_number)).position_type(*position)
+    return _issue(segment.member(min(max(_anchor(position), segment.number), segment.last_number)), position)
+
+
+def _issue(anchor: SegmentMetadata, position: DLSN) -> DLSN:
+    if anchor.is_cut_short and position == anchor.following:
+        return position.tagged(end_tag(anchor))
+    return anchor.position_type(*position)
+
+
+def is_beyond_cut(segments: Sequence[SegmentMetadata], position: DLSN) -> bool:
+    """Return whether an earlier site has issued a position after the end of a segment that was cut short."""
+    anchor = _numbered(segments, _anchor(position))
+    if anchor is None or not anchor.is_cut_short or position.tag is None:
+        return False
+    return _issued_by(anchor, position.tag) and position > (anchor.number, anchor.last_entry + 1, 0)
 
 
 def is_from_other_history(segments: Sequence[SegmentMetadata], position: DLSN) -> bool:
@@ -63,7 +96,7 @@ def is_from_other_history(segments: Sequence[SegmentMetadata], position: DLSN) -
         return not has_issuer(segments, position)
     if segments and number < segments[-1].last_number:
         return False  # deleted: the truncation rules decide
-    return tag != UNTAGGED or (bool(segments) and segments[-1].tag is not None)
+    return tag != UNTAGGED or (bool(segments) and (segments[-1].tag is not None or segments[-1].is_cut_short))
 
 
 def _first_new_segment(segments: Sequence[SegmentMetadata], position: DLSN) -> int:
@@ -74,7 +107,7 @@ def _first_new_segment(segments: Sequence[SegmentMetadata], position: DLSN) -> i
     if tag == UNTAGGED:
         newer = (each.number for each in segments if each.tag is not None)
     else:
-        newer = (number for number, ledger_id in ledger_ids(segments) if ledger_id > tag)
+        newer = (number for number, ledger_id in ledger_ids(segments) if ledger_id > ledger_in(tag))
     return next(newer, segments[-1].last_number + 1 if segments else 1)
 
 
@@ -89,6 +122,8 @@ def first_unseen(segments: Sequence[SegmentMetadata], position: DLSN) -> DLSN | 
     position. Return None if the position is still valid."""
     if not is_from_other_history(segments, position):
         return None
+    if is_beyond_cut(segments, position):
+        return issued(segments, DLSN(_anchor(position) + 1, 0, 0))
     first = _first_new_segment(segments, position)
     return None if position == (first, 0, 0) else issued(segments, DLSN(min(first, position.segment), 0, 0))
 
@@ -97,13 +132,26 @@ def has_issuer(segments: Sequence[SegmentMetadata], position: DLSN) -> bool:
     """Return whether a position came from these segments, and not from ones lost in a metadata restore. The ledger id
     in the position must match the segment that it points into, or the segment of the preceding record."""
     tag, numbers = position.tag, (_anchor(position), position.segment)
-    return tag is not None and any(_issued_by(_numbered(segments, number), tag) for number in numbers)
+    if tag is None or is_beyond_cut(segments, position):
+        return False
+    return any(_issued_by(_numbered(segments, number), ledger_in(tag)) for number in numbers)
+
+
+def follows_cut(segments: Sequence[SegmentMetadata], position: DLSN) -> bool:
+    """Return whether a position is the first one after a segment that was cut short."""
+    anchor = _numbered(segments, _anchor(position))
+    return anchor is not None and anchor.is_cut_short and position == anchor.following
 
 
 def check_position(segments: Sequence[SegmentMetadata], position: DLSN) -> None:
     """Raise `StalePositionError` if a metadata restore or a re-creation of the stream invalidated the position."""
     if (resume := first_unseen(segments, position)) is None:
         return
+    if follows_cut(segments, resume):
+        raise StalePositionError(
+            f"position {position_text(position)} is {LOST_WITH_SITE}. The new records start at {position_text(resume)}",
+            str(resume),
+        )
     present = issued(segments, position)
     hint = f"; in the present stream these numbers are {position_text(present)}" if present.tag != position.tag else ""
     purged = segments and resume.segment == segments[0].number > 1
@@ -126,6 +174,8 @@ def follows_purged_anchor(segments: Sequence[SegmentMetadata], position: DLSN) -
     segment list alone cannot show whether the position is stale."""
     first = segments[0] if segments else None
     if first is None or first.tag is None or position.tag in (None, first.tag):
+        return False
+    if position.tag is not None and position.tag != ledger_in(position.tag):  # only this history has issued it
         return False
     return _anchor(position) == first.number - 1 > 0
 

@@ -12,10 +12,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from itertools import count
 
 from ...runtime.steps import in_steps
-from ...streams.catalog.streams import DROPPED, note_repaired, note_unrepaired
+from ...streams.catalog.streams import DROPPED, RECOVERED, note_repaired, note_unrepaired
 from ...streams.formats.transactions import Transaction
 from ...streams.operations import Streams
 from ..catalog import Topics
@@ -51,7 +52,11 @@ async def load_log(
 
     state = await replay(namespace, writer.paths.name, note)
     mark, notices = await namespace.context.tree.get_fresh([writer.paths.reused, namespace.context.notices.root])
-    is_marked = mark is not None and mark.data == DROPPED
+    causes = mark.data.split() if mark is not None else []
+    is_marked = DROPPED in causes
+    if RECOVERED in causes:
+        await _retire_producers(namespace, writer, state)
+        await writer.commit(note_unrepaired(writer.paths) if is_marked else note_repaired(writer.paths))
     has_start = has_snapshot or state.first_segment == 1
     if (notices is not None or state.transactions) and (mark is not None or not has_start):
         await _repair(namespace, writer, state, is_marked=is_marked, ever_dropped=mark is not None)
@@ -60,17 +65,29 @@ async def load_log(
     return state
 
 
+async def _store(writer: GroupLogWriter, state: Replayed, change: Change) -> None:
+    apply_change(state.groups, change)
+    apply_transactions(state.transactions, change)
+    await asyncio.gather(*map(writer.append, encode_change(change)))
+
+
+async def _retire_producers(namespace: Streams, writer: GroupLogWriter, state: Replayed) -> None:
+    """Retire every producer in the log of a site that has started from the bucket (spec sites §6)."""
+    if not state.transactions:
+        return
+    await complete_notices(namespace)
+    now_ms = namespace.context.ledgers.clock.cached().latest
+    async for some in in_steps([*state.transactions.values()]):
+        await _store(writer, state, {"transactions": [rules.retire(each, now_ms) for each in some]})
+
+
 async def _repair(
     namespace: Streams, writer: GroupLogWriter, state: Replayed, *, is_marked: bool, ever_dropped: bool
 ) -> None:
     def is_own(name: str) -> bool:
         return logs.stream(partition_of_group(name, logs.partitions)) == writer.paths.name
 
-    async def store(change: Change) -> None:
-        apply_change(state.groups, change)
-        apply_transactions(state.transactions, change)
-        await asyncio.gather(*map(writer.append, encode_change(change)))
-
+    store = partial(_store, writer, state)
     await complete_notices(namespace)
     logs = (await Topics(namespace).stored())[OFFSETS_TOPIC]
     notices = {each.producer_id: each for each in await namespace.context.notices.all()}

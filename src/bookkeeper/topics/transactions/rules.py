@@ -144,6 +144,15 @@ def after_loss(newest: Transaction, now_ms: int, *, has_notice: bool) -> Transac
     )
 
 
+def retire(current: Transaction, now_ms: int) -> Transaction:
+    """Fence a producer for good, and abort its open transaction, because it may have gone on at another site.
+
+    Requests name no transaction. So its commit of a later one would commit the part of this one that the cut has.
+    """
+    ended = _aborted(current, now_ms) if current.state is State.OPEN else current
+    return ended._replace(epoch=LAST_EPOCH + 1, resumable=None)
+
+
 def admit(notice: Transaction | None, producer: Producer, participant: Participant) -> int:
     """Return the serial number to store with a batch or offsets. `notice` must have been read after they arrived."""
     if notice is None:  # it outlives each open transaction, so the producer has missed the end of its own

@@ -53,7 +53,7 @@ class Clone:
 
     async def _lead(self) -> None:
         async with self.cluster.client(self.cluster.client_runtime(WORKER)) as bk:
-            await Tiering(self.cluster.driver(WORKER), bk, WORKER).run()
+            await Tiering(self.cluster.driver(WORKER), bk, WORKER, None).run()
 
     async def operate(self, work: Callable[[MetadataDriver, BookKeeper], Awaitable[T]]) -> T:
         async def run() -> T:
