@@ -153,14 +153,14 @@ COMMAND_ROWS = [
 NOT_RUN = {
     "it does the work of the row for EndTxn, after replaying one log as `group reset` does": "transaction abort",
     "it runs a server, whose requests have their own rows or benchmarks": "bookie, autorecovery, broker, console",
-    "it starts a cluster of its own, which has no history": "node, localbookie, demo, demo-heal, spark demo, "
+    "it starts a cluster of its own, which has no history": "node, localbookie, demo, demo-heal, demo-site, spark demo, "
     "spark demo-pipeline",
     "it needs nodes with join files, and reads ledgers only to restore, drain or decommission": "cluster create, "
     "cluster install, cluster status, cluster invite, cluster move, cluster refill, cluster retire, cluster recover",
     "it needs nodes with join files, and reads no stream": "cluster replace-ca, profile create, profile list, "
     "profile revoke",
     "it needs a bucket, and reads every ledger or none": "tier enable, tier status, tier flush, tier verify, "
-    "tier claim, tier disable",
+    "tier claim, tier disable, tier recover",
     "it passes a join file, or creates an empty cluster": "prepare-container",
     "it measures the load that it generates itself": "bench write, bench read, bench tail, bench stream write, "
     "bench stream read, bench stream tail",

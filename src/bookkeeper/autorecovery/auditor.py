@@ -30,6 +30,7 @@ from ..config import ServerConfiguration
 from ..errors import BKError, MetadataError
 from ..metadata.api import CheckKind, MetadataDriver, Mode
 from ..metadata.cluster_state.bookie_records import BookieRecords
+from ..metadata.cluster_state.restores import RestoreRecords
 from ..runtime import Runtime, TaskScope
 from ..runtime.tasks import guarded
 from ..types import BookieId
@@ -104,6 +105,9 @@ class Auditor:
         marks = self._driver.underreplication
         while True:
             try:
+                if await self._awaits_placement():
+                    await asyncio.sleep(RETRY_SECONDS)
+                    continue
                 await marks.init_lost_bookie_recovery_delay(self._config.lostBookieRecoveryDelay)
                 delay = await marks.get_lost_bookie_recovery_delay()
                 members = (await self._driver.discovery.list_all()).value
@@ -114,6 +118,12 @@ class Auditor:
                 log.warning("cannot start the auditor: %s; retrying", error)
                 await asyncio.sleep(RETRY_SECONDS)
         self._schedule = AuditSchedule(members, delay, self._machines.of)
+
+    async def _awaits_placement(self) -> bool:
+        """Return whether a site that has started from the bucket has yet to give its ledgers to bookies."""
+        records = RestoreRecords(self._driver, await self._driver.admin.instance_id())
+        tier = await records.tier.read()
+        return tier is not None and tier.recovery is not None and await records.awaits_import()
 
     @property
     def _intervals(self) -> dict[CheckKind, int]:

@@ -121,6 +121,11 @@ SUBJECTS = {
             "demo_heal",
             "Kill one bookie permanently, wipe another, and watch the cluster re-replicate their data.",
         ),
+        "demo-site": CommandInfo(
+            "demos.site",
+            "demo_site",
+            "Destroy a cluster during transactions, start a new one from its bucket, and check that none is torn.",
+        ),
         "bench": CommandInfo("bench", "app", "Measure appends, reads and tailing."),
         "version": CommandInfo("app", "version", "Print the versions of this program and its main dependencies."),
     },

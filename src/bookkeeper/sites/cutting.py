@@ -158,7 +158,10 @@ class Cutter:
 
 
 def _add_growing(cut: Cut, ledger: Tracked, before: LedgerMetadata | None, instant: Instant) -> None:
-    """Add a ledger that may have been open at the instant. `before` is its metadata from before, if it was known."""
+    """Add a ledger that may have been open at the instant. `before` is its metadata from before, if it was known.
+
+    One without entries may be younger than the instant. It is added all the same, because the backup may name it.
+    """
     metadata = ledger.metadata
     first, earlier_ensemble = (0, ()) if before is None else before.last_ensemble
     ledger.highest = max(ledger.highest, first - 1)  # the earlier fragments were complete
@@ -167,10 +170,7 @@ def _add_growing(cut: Cut, ledger: Tracked, before: LedgerMetadata | None, insta
         if not _is_covered(metadata, ensemble, instant):
             absent = [bookie for bookie in ensemble if not instant.counts(bookie, ledger.id)]
             cut.problems[ledger.id] = f"ledger {ledger.id} needs {' or '.join(absent)}, which took no part"
-
-    is_unborn = before is None and ledger.highest < 0 and ledger.id not in cut.problems
-    if not is_unborn:
-        cut.ends[ledger.id] = min(ledger.highest, metadata.last_entry_id) if metadata.closed else ledger.highest
+    cut.ends[ledger.id] = min(ledger.highest, metadata.last_entry_id) if metadata.closed else ledger.highest
 
 
 def _is_covered(metadata: LedgerMetadata, ensemble: tuple[BookieId, ...], instant: Instant) -> bool:

@@ -85,6 +85,8 @@ class Points:
         config = await self._tier.read_config()
         if not config.is_active or _history_of(config) != self._history or await self._tier.restores.awaits_import():
             raise Superseded("the bucket's ownership has changed")
+        if config.tuning != self._tuning:
+            raise Superseded("the periods have changed")
         return config
 
     # --- taking a point ---

@@ -14,7 +14,16 @@ from bookkeeper.metadata import drivers
 from bookkeeper.runtime.ports import free_port
 
 COMMANDS = {path: command for path, command in all_commands().items() if not hasattr(command, "commands")}
-NO_SETTINGS = {"version", "metadata verify", "localbookie", "demo", "demo-heal", "spark demo", "spark demo-pipeline"}
+NO_SETTINGS = {
+    "version",
+    "metadata verify",
+    "localbookie",
+    "demo",
+    "demo-heal",
+    "demo-site",
+    "spark demo",
+    "spark demo-pipeline",
+}
 """These use no cluster, or create their own."""
 NO_SETTINGS |= {path for path in COMMANDS if path.startswith(("cluster ", "profile "))}  # a join file connects these
 NO_SETTINGS |= {"prepare-container"}

@@ -151,7 +151,7 @@ class Leader:
     # --- sweeps ---
 
     async def _sweep_if_due(self, config: TierConfig) -> bool:
-        if not config.is_active:
+        if not config.is_active or await self._tier.restores.hold() is not None:  # `doctor` reports the hold
             return True
         runtime = self._tier.runtime
         if runtime.now() < self._sweep_not_before:

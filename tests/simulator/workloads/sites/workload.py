@@ -31,7 +31,7 @@ BUCKET_FAULTS = (
     BucketFaults(is_down=True),
 )
 NEVER = 3600.0
-NOTICE_SECONDS = 20.0
+NOTICE_SECONDS = 15.0
 """Within this time, a healthy site must notice a takeover."""
 
 
@@ -62,7 +62,7 @@ class SiteWorkload:
         """The machines that must not write `head`."""
         self._drill_machines: set[str] = set()
         sim.report.description = str(self._tuning)
-        sim.time_limit = 1500.0
+        sim.time_limit = 400.0
 
     def _new_site(self, prefix: str, bookies: int) -> Site:
         return Site(self._sim, prefix, bookies, self._rng.choice((1, 2)), self._rng.choice((1, 1, 2)))
@@ -133,17 +133,17 @@ class SiteWorkload:
 
         source = await self._take_over(force=kind == "still runs")
         self._without_head.update(old.machines)
-        if rng.random() < 0.25:
-            source = await self._interrupt(source)
         if source.point.incomplete:
             self._sim.world.feature("an incomplete point")
             return False
-        await self._recover(source, max(source.point.point.time_ms, promised_ms))
-
+        cut_ms = max(source.point.point.time_ms, promised_ms)
+        if rng.random() < 0.25:
+            source = await self._interrupt(source)
+        await self._start(source)
         if kind in ("still runs", "is frozen"):
             await self._check_read_only(old)
-            await self._check_rights_and_uploads()
         old.destroy()
+        await self._audit(cut_ms)
         self._sim.world.feature(f"a site {kind}" if not old.prefix else f"a second site {kind}")
         return True
 
@@ -193,8 +193,8 @@ class SiteWorkload:
         self._sim.world.feature("a start is interrupted")
         return await self._take_over(force=False)
 
-    async def _recover(self, source: takeover.Site, cut_ms: float) -> None:
-        site, counts = self._site, self._sim.report.counts
+    async def _start(self, source: takeover.Site) -> None:
+        site = self._site
         await site.start_from(source)
         if self._rng.random() < 0.4 and self._sim.options.fault_count != 0:
             site.disturb(self._rng, 2.0, 3)
@@ -202,8 +202,11 @@ class SiteWorkload:
             await site.heal()
         await site.roll_forward()
 
+    async def _audit(self, cut_ms: float) -> None:
+        site, counts = self._site, self._sim.report.counts
         audit = Audit(self._sim, site, self._applications)
-        await self._check_rights_and_uploads()
+        await audit.check_revocations(self._applications.revoked)
+        await audit.check_uploads()
         await audit.resume_producers()
         found = await audit.contents()
         self._checker.verify(found, cut_ms)
@@ -213,11 +216,6 @@ class SiteWorkload:
         await audit.resume_readers(found, new_record)
         if self._rng.random() < 0.7:
             await site.resume_gc()
-
-    async def _check_rights_and_uploads(self) -> None:
-        audit = Audit(self._sim, self._site, self._applications)
-        await audit.check_revocations(self._applications.revoked)
-        await audit.check_uploads()
 
     async def _check_read_only(self, old: Site) -> None:
         async def write(bk: BookKeeper) -> None:
@@ -242,5 +240,5 @@ class SiteWorkload:
         self._applications.stop(site)
         await site.flush()
         site.destroy()
-        source = await self._take_over(force=False)
-        await self._recover(source, math.inf)
+        await self._start(await self._take_over(force=False))
+        await self._audit(math.inf)
