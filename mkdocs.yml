@@ -124,6 +124,7 @@ nav:
       - docs/recover/machine.md
       - docs/recover/disk.md
       - docs/recover/lost-majority.md
+      - docs/recover/site.md
       - docs/recover/full-disks.md
       - docs/recover/bucket.md
       - docs/recover/slow-bookie.md
@@ -208,6 +209,7 @@ nav:
       - docs/performance/broker.md
       - docs/performance/nodes.md
       - docs/performance/tiering.md
+      - docs/performance/sites.md
       - docs/performance/tables.md
       - docs/performance/size.md
       - docs/performance/methods.md
@@ -228,5 +230,6 @@ nav:
       - docs/spec/streams.md
       - docs/spec/broker.md
       - docs/spec/tiering.md
+      - docs/spec/sites.md
       - docs/spec/kafka-differences.md
       - docs/spec/safety.md

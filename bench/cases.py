@@ -123,6 +123,11 @@ CASES = {
         "uploads, cold reads and repair with a bucket, against local disks (needs SeaweedFS)",
         {"pairs": 3, "seconds": 10.0, "scale": 1.0},
     ),
+    "sites": Case(
+        "sites",
+        "recovery points and takeovers of three secure nodes (needs etcd and SeaweedFS)",
+        {"pairs": 5, "minutes": 3.0, "scale": 1.0},
+    ),
     "readers": Case(
         "readers",
         "CPU time of Python, Fetch and Spark reads, and of a search by time",

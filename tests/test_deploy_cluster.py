@@ -85,3 +85,16 @@ def test_compose_passes_the_credentials_for_a_bucket(tmp_path, name, server):
     (tmp_path / "bucket.env").write_text("AWS_ACCESS_KEY_ID=dummy\n")
     services = yaml.safe_load(compose(tmp_path / "compose.yaml", **ACCEPTED).stdout)["services"]
     assert services[server]["environment"]["AWS_ACCESS_KEY_ID"] == "dummy"
+
+
+def test_the_pod_that_creates_a_cluster_gets_the_bucket_to_start_from():
+    def joining(values):
+        return objects(f"bucket.secretName=keys,{values}")["StatefulSet"]["spec"]["template"]["spec"]["initContainers"][
+            0
+        ]
+
+    drill = joining("fromBucket.url=s3://logs/production,fromBucket.drill=true")
+    assert {"--from-bucket=s3://logs/production", "--drill"} <= {*drill["command"]}
+    assert "--force" not in drill["command"]
+    assert drill["envFrom"] == [{"secretRef": {"name": "keys"}}]
+    assert "envFrom" not in joining("fromBucket.url=")

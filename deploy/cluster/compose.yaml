@@ -6,6 +6,9 @@ x-environment: &environment
   BOOKIE_CONF: /var/lib/bookkeeper/conf/node.conf
   # The name by which Kafka clients outside the Compose network reach this machine.
   KAFKA_HOST: ${KAFKA_HOST:-127.0.0.1}
+  # The bucket from which a new cluster starts, and --drill or --force. See docs/recover/site.md.
+  FROM_BUCKET: ${FROM_BUCKET:-}
+  FROM_BUCKET_OPTIONS: ${FROM_BUCKET_OPTIONS:-}
   # Each node would otherwise size its caches for the whole machine.
   BK_directMemoryBudgetMb: "256"
 
@@ -26,7 +29,8 @@ x-node: &node
     - sh
     - -ec
     - |
-      bookkeeper prepare-container node1 node2 node3 --host "$$HOSTNAME" --shared /var/lib/bookkeeper-shared
+      bookkeeper prepare-container node1 node2 node3 --host "$$HOSTNAME" --shared /var/lib/bookkeeper-shared \
+        $${FROM_BUCKET:+--from-bucket "$$FROM_BUCKET" $$FROM_BUCKET_OPTIONS}
       exec bookkeeper node --dir /var/lib/bookkeeper --join "$$BOOKKEEPER_JOIN" --bookies 1 --broker \
         --status-address 0.0.0.0:9180 \
         --set broker.listeners=SASL_SSL://:9092,NETWORK://:19092 \

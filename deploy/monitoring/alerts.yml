@@ -281,6 +281,22 @@ groups:
           summary: "Servers whose work on the bucket fails: {{ $value }}"
           description: "Reads of evicted entries may fail, and the disks may fill. `bookkeeper tier status` gives the cause."
 
+      # The age is infinite until the first point, which follows the upload of the cluster's history.
+      - alert: BookKeeperRecoveryPointStale
+        expr: min by (job) (cluster_bucket_recovery_point_age_seconds) > 300
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The bucket has no recovery point from the last five minutes"
+          description: "The loss of this site would lose all that is newer. `bookkeeper tier status` gives the cause."
+
+      - alert: BookKeeperRecoveryPointIncomplete
+        expr: max by (job) (cluster_bucket_incomplete_ledgers) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Ledgers that may lack acknowledged entries in the recovery point: {{ $value }}"
+          description: "A new site could have torn transactions. Start the bookies that `bookkeeper tier status` names."
+
       - alert: BookKeeperBucketWithoutWorker
         expr: max by (job) (cluster_bucket_workers) == 0
         for: 5m

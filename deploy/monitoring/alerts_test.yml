@@ -656,6 +656,30 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: cluster_bucket_recovery_point_age_seconds{job="bookkeeper",instance="b1"}
+        values: 60+0x4 120+60x8
+      - series: cluster_bucket_incomplete_ledgers{job="bookkeeper",instance="b1"}
+        values: 0+0x4 2+0x6
+    alert_rule_test:
+      - {alertname: BookKeeperRecoveryPointStale, eval_time: 9m, exp_alerts: []}
+      - alertname: BookKeeperRecoveryPointStale
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: bookkeeper}
+            exp_annotations:
+              summary: "The bucket has no recovery point from the last five minutes"
+              description: "The loss of this site would lose all that is newer. `bookkeeper tier status` gives the cause."
+      - {alertname: BookKeeperRecoveryPointIncomplete, eval_time: 4m, exp_alerts: []}
+      - alertname: BookKeeperRecoveryPointIncomplete
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: bookkeeper}
+            exp_annotations:
+              summary: "Ledgers that may lack acknowledged entries in the recovery point: 2"
+              description: "A new site could have torn transactions. Start the bookies that `bookkeeper tier status` names."
+
+  - interval: 1m
+    input_series:
       - series: cluster_bucket_deletions_stalled{job="bookkeeper",instance="b1"}
         values: 0+0x4 1+0x11
     alert_rule_test:

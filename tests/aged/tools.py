@@ -153,8 +153,8 @@ COMMAND_ROWS = [
 NOT_RUN = {
     "it does the work of the row for EndTxn, after replaying one log as `group reset` does": "transaction abort",
     "it runs a server, whose requests have their own rows or benchmarks": "bookie, autorecovery, broker, console",
-    "it starts a cluster of its own, which has no history": "node, localbookie, demo, demo-heal, demo-site, spark demo, "
-    "spark demo-pipeline",
+    "it starts a cluster of its own, which has no history": "node, localbookie, demo, demo-heal, demo-site, "
+    "spark demo, spark demo-pipeline",
     "it needs nodes with join files, and reads ledgers only to restore, drain or decommission": "cluster create, "
     "cluster install, cluster status, cluster invite, cluster move, cluster refill, cluster retire, cluster recover",
     "it needs nodes with join files, and reads no stream": "cluster replace-ca, profile create, profile list, "

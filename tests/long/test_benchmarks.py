@@ -40,6 +40,7 @@ ARGUMENTS = {
     "aged": "--days 1 --pairs 1 --scale 0.002",
     "compaction": "--scale 0.002",
     "tiering": f"{SHORT} --scale 0.01",
+    "sites": "--pairs 1 --minutes 0.1 --scale 0.01",
     "readers": f"--pairs 1 --scale 0.01 {BASELINE}",
     "kafka": f"{SHORT} --warm 2",
     "sharing": f"{SHORT} --warm 2 --scale 0.02",

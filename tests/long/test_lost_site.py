@@ -28,7 +28,6 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(3000)]
 PARTITIONS = {"orders": 3, "bookings": 3, "balances": 1}
 ACCOUNTS = [f"account{number}" for number in range(20)]
 RIGHTS = "--read '*' --write '*' --group '*' --transactional-id '*'"
-HEAD_SECONDS = 8
 
 
 def read(settings, topic):
@@ -123,7 +122,7 @@ class Shop:
 
 
 def check_books(settings):
-    """Assert that bookings, balances and the group's offsets agree. Return the numbers of orders and of those booked."""
+    """Assert that bookings, balances and the group's offsets agree. Return the number of booked orders."""
     orders, bookings = read(settings, "orders"), [json.loads(each.value()) for each in read(settings, "bookings")]
     with closing(ck.Consumer(settings | {"group.id": "processor"})) as consumer:
         wanted = [ck.TopicPartition("orders", each) for each in range(PARTITIONS["orders"])]
@@ -135,7 +134,7 @@ def check_books(settings):
         booked[each["account"]] += each["amount"]
     assert balances_of(settings) == booked
     assert booked.total() == 0
-    return len(orders), len(consumed)
+    return len(consumed)
 
 
 async def update_table(site, table, **options):
@@ -204,7 +203,7 @@ async def test_a_new_site_continues_from_the_bucket(tmp_path):
 
 async def lose_first_site(site, endpoint, shop, table):
     """Return the settings of its Kafka clients, and the login of a user that was deleted at the last moment."""
-    await site.found(head_seconds=HEAD_SECONDS)
+    await site.found()
     for name in "shop", "leaver":
         await site.run(f"profile create {name} --kafka {RIGHTS}")
     for topic, partitions in PARTITIONS.items():
@@ -222,7 +221,7 @@ async def lose_first_site(site, endpoint, shop, table):
             assert code == 1
             assert "is still running" in output
             assert "destroy this drill" in await drill.recover("--drill")
-            _, booked = await asyncio.to_thread(check_books, await settings_of(drill, settings))
+            booked = await asyncio.to_thread(check_books, await settings_of(drill, settings))
             assert booked > 500
         assert (await site.status())["ownership"] == "owner"
 
@@ -231,7 +230,7 @@ async def lose_first_site(site, endpoint, shop, table):
         async def has_new_point():
             return (await site.status())["recovery_point_ms"] > point
 
-        await until(has_new_point, "a recovery point")
+        await until(has_new_point, "a recovery point", interval=2)
         processed = shop.processed
         await until(lambda: shop.processed > processed + 40, "transactions after the point")
         await asyncio.gather(update_table(site, table), site.run("profile revoke leaver"))

@@ -169,6 +169,15 @@ def a_restore_forgets_the_changes_of_subscribers(monkeypatch):
 
 
 @breaks(
+    "survives the loss of the whole site",
+    "tests/simulation/test_new_sites.py::test_a_new_site_has_whole_transactions_although_their_producer_goes_on",
+    "a transaction is torn",
+)
+def a_producer_continues_at_a_new_site(monkeypatch):
+    monkeypatch.setattr("bookkeeper.restoring.roll_forward.retire_producers", returning(None))
+
+
+@breaks(
     "Retention deletes nothing early",
     "tests/simulation/test_machine_clocks.py::test_many_bookies_do_not_outvote_more_machines",
     "assert True == False",

@@ -1,5 +1,7 @@
 """Removes each condition of an eviction (TI-2), and of a deletion in the bucket (TI-6)."""
 
+from contextlib import aclosing
+
 from bookkeeper.autorecovery.tiering import sweep
 from bookkeeper.autorecovery.tiering.sweep import Sweep
 from bookkeeper.bookie.storage.storage import LedgerStorage
@@ -23,11 +25,12 @@ def script(scenario, match):
 
 @mutation(script(scenarios.deleted_ledgers_go_after_two_sweeps, EARLY))
 def one_sweep_deletes(monkeypatch):
-    class Everything(set):
-        def __contains__(self, _):
-            return True
+    async def everything(self, now, point):
+        async with aclosing(self._bucket.objects(keys.LEDGERS)) as listing:
+            uploads = [keys.upload_of(key) async for key, _ in listing]
+        return [], [sweep._Garbage(self._config.position, [(each.ledger_id, each.token) for each in uploads], [])]
 
-    monkeypatch.setattr(Sweep, "_read_lists", returning(([], Everything())))
+    monkeypatch.setattr(Sweep, "_read_lists", everything)
 
 
 @mutation(script(scenarios.deleted_ledgers_go_after_two_sweeps, EARLY))
@@ -59,8 +62,9 @@ def a_sweep_checks_its_ownership_only_at_its_start(monkeypatch):
     check = Sweep._check_safety
 
     async def once(self):
-        self._check_safety = returning(None)
-        await check(self)
+        head = await check(self)
+        self._check_safety = returning(head)
+        return head
 
     monkeypatch.setattr(Sweep, "_check_safety", once)
 

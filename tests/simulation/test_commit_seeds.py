@@ -16,6 +16,7 @@ RUNS = {
     "restoring": (Options("combined", restoring=True, production=False), 3),
     "transacting": (Options("combined", transacting=True, production=False), 2),
     "tiering": (Options("combined", tiering=True, production=False), 1),
+    "sites": (Options("sites"), 1),
     "broker": (Options("broker"), 3),
     "speeds": (Options("speeds"), 2),
 }

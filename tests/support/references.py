@@ -135,7 +135,7 @@ class Reference:
 
 
 _NAMES = (
-    "autorecovery-admin|bookie-server|bookie-storage|broker|client|cluster|metadata|safety|streams|tiering"
+    "autorecovery-admin|bookie-server|bookie-storage|broker|client|cluster|metadata|safety|sites|streams|tiering"
     "|wire-protocol"
 )
 _GAP = r"(?:\s|#\s)*"  # a line may end between the words of a reference, also in a comment
@@ -239,6 +239,7 @@ FAMILIES = {
         Family("SEC", "safety"),
         Family("GATE", "safety"),
         Family("TI", "tiering"),
+        Family("SI", "sites"),
         Family("C", "client"),
         Family("A", "bookie-storage", hyphen=False),
         Family("R", "bookie-storage", hyphen=False),

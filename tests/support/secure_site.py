@@ -7,13 +7,11 @@ import os
 import shlex
 import shutil
 
-import bookkeeper
 from tests.chaos.process import PATIENCE, until
 
 from . import s3
 from .commands import run_command
 from .joined import joined_cluster
-from .tiering import tune
 
 URL = f"s3://{s3.BUCKET}/production"
 LONE_NODE = "--bookies", 3, "--set", "allowTooFewMachines=true"
@@ -52,15 +50,12 @@ class SecureSite:
             await machine.ready()
         await self.run("profile create app --role full")
 
-    async def found(self, **tuning):
+    async def found(self):
         """Create the first site, and give it the bucket."""
         await self.run(self.creation())
         await self.start()
         await self.cluster.await_voters(*self.cluster.machines)
         await self.run(f"tier enable {URL}", **self.credentials)
-        if tuning:
-            async with bookkeeper.connect(profile=self.profile) as client:
-                await tune(client.context.driver.unwrapped, **tuning)
 
     async def recover(self, options=""):
         """Start from the bucket, and return the report."""

@@ -26,6 +26,13 @@ bucket:
   # The URL of a store other than Amazon's, such as https://s3.example.com.
   endpoint: ""
   region: ""
+# Starts a new cluster from the bucket of a lost one. It has no effect once the cluster exists. See docs/recover/site.md.
+fromBucket:
+  url: ""
+  # Only read the bucket, and leave it to its cluster.
+  drill: false
+  # Go on even if the bucket's cluster still runs, or the recovery point is incomplete.
+  force: false
 # For a role instead of keys, such as {eks.amazonaws.com/role-arn: "arn:aws:iam::111122223333:role/bookkeeper"}.
 serviceAccount:
   annotations: {}

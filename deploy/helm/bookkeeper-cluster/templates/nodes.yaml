@@ -82,11 +82,23 @@ spec:
             - prepare-container
             - --host=$(HOST)
             - --secret={{ $name }}-join
+            {{- with (.Values.fromBucket).url }}
+            - {{ printf "--from-bucket=%s" . | quote }}
+            {{- end }}
+            {{- if (.Values.fromBucket).drill }}
+            - --drill
+            {{- end }}
+            {{- if (.Values.fromBucket).force }}
+            - --force
+            {{- end }}
             {{- range until 3 }}
             - {{ $name }}-{{ . }}.{{ include "cluster.domain" $ }}
             {{- end }}
           {{- include "cluster.container" . | nindent 10 }}
             - {name: account, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
+          {{- with and (.Values.fromBucket).url (.Values.bucket).secretName }}
+          envFrom: [{secretRef: {name: {{ quote . }}}}]
+          {{- end }}
       containers:
         - name: node
           {{- include "cluster.container" . | nindent 10 }}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import TypeVar
 
 from bookkeeper.autorecovery.tiering.service import Tiering
@@ -10,10 +11,12 @@ from bookkeeper.bookie.tier.marker import write_marker
 from bookkeeper.client.client import BookKeeper
 from bookkeeper.metadata.api import MetadataDriver
 from bookkeeper.metadata.stores.records.store import PERMANENT, Table, Transaction
+from bookkeeper.sites.keeper import RecoveryPoints
 
 from ...world.cluster import SimulatedCluster
 from ...world.disk import SimulatedFiles
 from ..simulation import Simulation
+from .streams import URI
 
 T = TypeVar("T")
 
@@ -53,7 +56,7 @@ class Clone:
 
     async def _lead(self) -> None:
         async with self.cluster.client(self.cluster.client_runtime(WORKER)) as bk:
-            await Tiering(self.cluster.driver(WORKER), bk, WORKER, None).run()
+            await Tiering(self.cluster.driver(WORKER), bk, WORKER, partial(RecoveryPoints, uri=URI)).run()
 
     async def operate(self, work: Callable[[MetadataDriver, BookKeeper], Awaitable[T]]) -> T:
         async def run() -> T:

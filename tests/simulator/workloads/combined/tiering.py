@@ -24,6 +24,7 @@ from bookkeeper.metadata.cluster_state.tier_config import Tuning
 from bookkeeper.metadata.cluster_state.tier_record import needs_upload, tier_record
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.metadata.update import remove_ledger
+from bookkeeper.sites.keeper import RecoveryPoints
 from bookkeeper.types import BookieId
 
 from ...checkers.history import Violation
@@ -36,6 +37,7 @@ from ..ledgers.programs import eventually
 from ..planned_faults import PlannedFaults
 from ..simulation import Simulation
 from .clones import Clone
+from .streams import URI
 
 T = TypeVar("T")
 
@@ -88,7 +90,8 @@ class TieredRun:
         while True:
             with suppress(BookKeeperError):
                 async with self._cluster.client(runtime) as bk:
-                    daemon = AutoRecovery(runtime, config, BookieId(f"{name}:0"), self._cluster.driver(name), bk)
+                    driver, points = self._cluster.driver(name), partial(RecoveryPoints, uri=URI)
+                    daemon = AutoRecovery(runtime, config, BookieId(f"{name}:0"), driver, bk, points)
                     await daemon.run_until_restore()
             await asyncio.sleep(0.5)
 
