@@ -119,6 +119,7 @@ nav:
       - docs/operate/scrub.md
       - docs/operate/group-protocol.md
       - docs/operate/from-kafka.md
+      - docs/operate/standby.md
   - Recover from failures:
       - docs/recover/troubleshooting.md
       - docs/recover/machine.md
