@@ -213,7 +213,7 @@ async def _takeovers(run: Run) -> None:
             began = time.monotonic()
             await site.recover("--force")
             rolled_forward = time.monotonic() - began
-            await site.run("profile create shop --kafka --write '*' --replace")
+            await site.run("profile create shop --kafka --replace")
             await bench.produce(site, bench.partitions)
             figures = {"rolled forward, s": rolled_forward, "all partitions written, s": time.monotonic() - began}
             run.record("Takeover", figures, f"{megabytes:,.0f} MB")

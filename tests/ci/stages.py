@@ -23,6 +23,7 @@ QUICK = (
     "tests/simulation/test_admin.py",
     "tests/simulation/test_combined.py::test_nothing_is_lost[0]",
     "tests/simulation/test_guarantees.py",
+    "tests/simulation/test_new_sites.py::test_a_new_site_has_whole_transactions_although_their_producer_goes_on",
     "tests/simulation/test_seeds.py",
     "tests/simulation/test_streams.py",
     "tests/spark/test_read.py::test_every_column_of_every_entry",

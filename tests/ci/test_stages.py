@@ -98,6 +98,8 @@ def test_the_quick_stage_reaches_every_package():
         "processes": "tests/unit/cli/test_instances.py",
         "restoring": "tests/unit/broker/test_restored_partitions.py",
         "settings": "tests/unit/cli/test_shell.py",
+        "sites": "tests/simulation/test_new_sites.py::"
+        "test_a_new_site_has_whole_transactions_although_their_producer_goes_on",
         "topics": "tests/unit/broker/test_topic_requests.py",
         "web": "tests/unit/http_api/test_http.py",
     }

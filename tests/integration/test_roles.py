@@ -107,6 +107,7 @@ async def test_every_port_enforces_roles_revocation_and_expiry(tmp_path):
                 reads, writes = requests.bookie_requests(second.id, hashlib.sha1(b"ledgerknown").digest())
             found = await allowed(reads | writes, requests.bookie_allows, visitor, host, machine.bookie_port)
             assert found == {*at_bookie}, name
+            assert await requests.may_cut(visitor, host, machine.bookie_port) == (name == "full"), name
             for port, expected in (gateway, at_gateway), (gateway - 1, {}), (gateway - 2, {}):
                 connection = visitor.connection(host, port)
                 assert await allowed(gets | others, requests.etcd_allows, connection) == {*expected}, name

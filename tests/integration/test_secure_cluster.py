@@ -18,6 +18,7 @@ from bookkeeper.node.join_file import JoinFile
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.security.cluster_ca import ClusterCa
 from bookkeeper.security.secret_files import write_secret
+from bookkeeper.topics.acls import Acl, Operation, Permission, ResourceType
 from tests.broker import java
 from tests.support.joined import joined_cluster
 from tests.support.ports import Visitor, family, listening
@@ -140,11 +141,28 @@ async def test_profiles_are_created_listed_and_revoked(tmp_path):
             return [await each.kafka(machine.host, machine.broker_port) for each in visitors] == [False, True]
 
         await until(only_second_logs_in)
+        await check_renewal_lifts_no_limit(cluster, second["sasl.username"])
         await profile(cluster, "revoke", "shop")
         async with bookkeeper.open_namespace("/streams", profile=tmp_path / "app.profile") as namespace:
             assert (await namespace.users.list(), await namespace.acls.list()) == ([], [])
         await profile(cluster, "revoke", "app")
         await refused(cluster.run("bookies", "list", "--conf", "app.profile", check=False), "profile app was revoked")
+
+
+async def check_renewal_lifts_no_limit(cluster, user):
+    async with bookkeeper.open_namespace("/streams", profile=cluster.root / "app.profile") as namespace:
+        denial = Acl(f"User:{user}", Operation.WRITE, ResourceType.TOPIC, "shop.audit", permission_type=Permission.DENY)
+        await namespace.acls.add([denial])
+        await namespace.quotas.set(user=user, producer_byte_rate=1000)
+        before = (await listed(cluster))["shop"]["access"]
+        await profile(cluster, "create", "shop", "--kafka", "--replace")
+        assert (await listed(cluster))["shop"]["access"] == before
+        await profile(cluster, "create", "shop", "--kafka", "--read", "other", "--replace")
+        renewed = (await listed(cluster))["shop"]
+        assert {*renewed["access"].split(", ")} == {"Read Topic:other", "Deny Write Topic:shop.audit"}
+        limits = {f"User:{each.user}": each.limit for each in await namespace.quotas.list()}
+        assert limits[renewed["principal"]] == 1000
+    await refused(profile(cluster, "create", "new", "--kafka", "--replace", check=False), "would allow nothing")
 
 
 async def test_no_port_of_a_node_serves_data_without_credentials(tmp_path):

@@ -42,7 +42,7 @@ async def localbookie(directory, *options):
     process = await asyncio.create_subprocess_exec(*words, stdout=subprocess.PIPE)
     try:
         printed = {}
-        while ("bucket" if "--bucket" in options else "metadataServiceUri") not in printed:
+        while ("metadataServiceUri" if {"--bucket", "--from-bucket"}.isdisjoint(options) else "bucket") not in printed:
             line = await process.stdout.readline()
             assert line, "localbookie has exited"
             key, _, value = line.decode().strip().partition("=")

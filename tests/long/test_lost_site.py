@@ -147,13 +147,13 @@ async def update_table(site, table, **options):
 
 
 def booked_in(table):
-    rows = DeltaTable(table).to_pyarrow_table(columns=["order", "account"]).to_pylist()
+    rows = DeltaTable(table).to_pyarrow_table(columns=["order", "account"], engine="datafusion").to_pylist()
     return Counter((each["order"], each["account"]) for each in rows)
 
 
 async def settings_of(site, old_settings):
     """Return the earlier site's user and password, with this site's address and CA."""
-    await site.run("profile create address --kafka --read none")
+    await site.run("profile create address --kafka --read none --replace")
     return site.kafka_settings("address") | {key: old_settings[key] for key in ("sasl.username", "sasl.password")}
 
 

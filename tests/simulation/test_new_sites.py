@@ -23,6 +23,7 @@ from bookkeeper.topics.revocations import UnsavedRevocation
 from tests.simulator.workloads.broker.client import KafkaRecord
 from tests.simulator.workloads.broker.transactional import TransactionalProducer
 from tests.simulator.workloads.sites.applications import FOLLOWED, GUARDED, TRANSFERS
+from tests.simulator.workloads.sites.site import Site
 from tests.simulator.world.bucket import BucketFaults
 
 from .lost_sites import TUNING, scripted
@@ -247,3 +248,13 @@ async def test_a_wrong_prefix_is_refused(s):
     s.bucket.objects.clear()
     with pytest.raises(ConfigurationError, match="no cluster has used"):
         await s.successor().take_over()
+
+
+@scripted()
+async def test_a_flush_names_the_roll_forward_that_it_waits_for(s):
+    await append(s, b"record")
+    s.destroy()
+    site = Site(s, "bare-", 3, brokers=0)
+    await site.start_from(await site.take_over())
+    with pytest.raises(BucketUnavailable, match="metadata roll-forward"):
+        await site.operate(lambda bk: checking.await_point(site.driver_of(bk), bk.context.runtime))

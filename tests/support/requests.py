@@ -41,7 +41,7 @@ def bookie_requests(ledger, key):
         "fencing batch": m.BatchReadRequest(ledger, 0, 1, 10, 1000, fence, key),
     }
     untried = {*get_args(m.Request), *get_args(push.ToBookie)} - {*map(type, (reads | writes).values())}
-    assert untried == {m.AuthRequest, m.StartTlsRequest, m.UnsupportedRequest}
+    assert untried == {m.AuthRequest, m.StartTlsRequest, m.UnsupportedRequest, m.CutRequest}  # see `may_cut`
 
     def frames(requests):
         for name, each in requests.items():
@@ -88,6 +88,15 @@ async def bookie_allows(visitor, host, port, frame):
             while push.is_extension(response := await read_frame(reader)):
                 pass
             return (v2 if response[0] == m.V2 else v3).decode_response(response).status == m.Status.EOK
+    return False
+
+
+async def may_cut(visitor, host, port):
+    """Return whether a bookie without a bucket has no other objection to a hold."""
+    with contextlib.suppress(OSError, asyncio.IncompleteReadError):
+        async with bookie_connection(visitor, host, port) as (reader, writer, _):
+            writer.write(encoded(m.CutRequest(1, 10)))
+            return v3.decode_response(await read_frame(reader)).status == m.Status.EBADREQ
     return False
 
 

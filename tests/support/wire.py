@@ -157,6 +157,7 @@ v3_requests = st.one_of(
     st.builds(m.ForceLedgerRequest, INT64, **_V3_HEADER),
     st.builds(m.GetBookieInfoRequest, INT64, **_V3_HEADER),
     st.builds(m.GetListOfEntriesRequest, INT64, **_V3_HEADER),
+    st.builds(m.CutRequest, INT64, INT64, **_V3_HEADER),
     st.builds(m.UnsupportedRequest, st.sampled_from(list(m.Operation)), **_V3_HEADER),
 )
 
@@ -179,6 +180,7 @@ v3_responses = st.one_of(
     st.builds(m.ForceLedgerResponse, STATUSES, INT64, **_V3_REPLY),
     st.builds(m.GetBookieInfoResponse, STATUSES, *[st.none() | INT64] * 3, **_V3_REPLY),
     st.builds(m.GetListOfEntriesResponse, STATUSES, INT64, st.none() | BYTES, **_V3_REPLY),
+    st.builds(m.CutResponse, STATUSES, *[st.none() | INT64] * 2, st.none() | BYTES, **_V3_REPLY),
     st.builds(
         m.HeaderOnlyResponse,
         FAILURES,

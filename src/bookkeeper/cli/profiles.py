@@ -12,7 +12,7 @@ from .. import InvalidAclError, open_namespace
 from ..errors import ConfigurationError
 from ..node.ca_replacement import open_cluster
 from ..node.defaults import DAY
-from ..node.profiles import Created, Grants, Profile, Profiles, check_name
+from ..node.profiles import ALLOWS_NOTHING, Created, Grants, Profile, Profiles, check_name
 from ..runtime import Runtime
 from ..security.access import ACCESS, Role, utc_text
 from ..security.cluster_ca import CA_DAYS
@@ -72,8 +72,8 @@ def create_command(
         acls = list(grants.acls(f"User:{name}"))
     if kafka and (role or expires is not None):
         fail("--role and --expires apply only to native profiles: remove them, or --kafka", EXIT_USAGE)
-    if kafka and not acls:
-        fail("this profile would allow nothing: pass --write TOPIC, or --read TOPIC with --group NAME", EXIT_USAGE)
+    if kafka and not (acls or replace):
+        fail(ALLOWS_NOTHING, EXIT_USAGE)
     if acls and not kafka:
         fail("only brokers can restrict a client to topics and groups: add --kafka, or use --role", EXIT_USAGE)
     if kafka:

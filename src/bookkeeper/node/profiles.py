@@ -31,14 +31,17 @@ from ..security.profiles import kafka_profile, native_profile
 from ..security.secret_files import write_secret
 from ..streams.format_check import PROFILES
 from ..streams.namespaces.discovery import find_namespaces
-from ..topics.acls import WILDCARD, Acl, AclFilter, Acls, Operation, PatternType, ResourceType
+from ..topics.acls import WILDCARD, Acl, AclFilter, Acls, Operation, PatternType, Permission, ResourceType
 from ..topics.credentials import Credentials
 from ..topics.members import read_brokers
+from ..topics.quotas import QuotaList
 from ..topics.revocations import UnsavedRevocation
 from .ca_replacement import POLL_SECONDS, JoinedCluster
 from .defaults import DAY
 
 LISTENER = "SASL_SSL"
+
+ALLOWS_NOTHING = "this profile would allow nothing: pass --write TOPIC, or --read TOPIC with --group NAME"
 
 CONFIRM_SECONDS = 45.0
 """How long a revocation waits for the running machines."""
@@ -168,17 +171,34 @@ class Profiles:
         return certificate, native_profile(name, self._cluster.join.uri, self._ca, identity, role)
 
     async def create_kafka(self, name: str, grants: Grants, out: Path, *, replace: bool) -> list[Path]:
-        """Create a user with its ACLs and files. With `replace`, then revoke the earlier profile of that name."""
+        """Create a user with its ACLs and files. With `replace`, then revoke the earlier profile of that name.
+
+        The new user keeps that one's denying ACLs and quotas, so that a renewal lifts no limit. Without `grants`, it
+        keeps the allowing ACLs too.
+        """
         uuid = self._cluster.runtime.uuid
         user, password = f"profile.{name}.{uuid()[:8]}", (uuid() + uuid()).replace("-", "")
         acls = list(grants.acls(f"User:{user}"))
         files = kafka_profile(out / name, await self._bootstrap_servers(), user, password, self._ca.pem)
         earlier = await self._check_new(name, "kafka", files, replace)
+        principals = {each.principal for each in earlier}
+        inherited = [each for each in await self._namespace.acls.list() if each.principal in principals]
+        kept = [each for each in inherited if not acls or each.permission_type is Permission.DENY]
+        acls += [each._replace(principal=f"User:{user}") for each in kept]
+        if not acls:
+            raise ConfigurationError(ALLOWS_NOTHING)
+        await self._copy_quotas(principals, user)
         await self._namespace.users.set_password(user, password.encode())
         await Acls(self._namespace).add(acls)
         written = _write(files)
         await self._remove_users(earlier)
         return written
+
+    async def _copy_quotas(self, principals: Collection[str], user: str) -> None:
+        quotas = QuotaList(self._namespace)
+        earlier = {key: limit for key, limit in (await quotas.read()).items() if f"User:{key.user}" in principals}
+        if earlier:
+            await quotas.change({key._replace(user=user): limit for key, limit in earlier.items()})
 
     async def _bootstrap_servers(self) -> str:
         brokers = (await read_brokers(self._namespace)).values()

@@ -305,7 +305,7 @@ class GetBookieInfoResponse(V3Answer):
 
 @dataclass(slots=True)
 class GetListOfEntriesResponse(V3Answer):
-    """`availability` is the encoding of §9 (see `availability`)."""
+    """`availability` is the encoding of spec wire-protocol §9 (see `availability`)."""
 
     ledger_id: int
     availability: bytes | None = None

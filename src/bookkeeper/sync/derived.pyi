@@ -265,7 +265,7 @@ class Tier(Operations):
     def enable(self, url: str, *, upload_local_topics: bool = False, timeout: float | None = None) -> None:
         """Upload all closed ledgers to `s3://BUCKET/PREFIX` or `file:///DIRECTORY` from now on. Idempotent."""
     def flush(self, *, progress: ProgressCallback = ignore, timeout: float | None = None) -> int:
-        """Wait until every ledger that is closed now is uploaded, and return how many were not yet."""
+        """Wait until a new site could recover all that is acknowledged now, with the users, ACLs and subscribers."""
     def verify(self, *, progress: ProgressCallback = ignore, timeout: float | None = None) -> TierVerification:
         """Download every upload, and check all checksums and digests. Check the result's `damaged`."""
     def claim(self, *, force: bool = False, timeout: float | None = None) -> None:

@@ -12,6 +12,7 @@ from bookkeeper.cli.settings import Sources
 from bookkeeper.metadata.cluster_state.tier_config import Position, Tuning, restored_config
 from bookkeeper.runtime import TaskScope
 from bookkeeper.runtime.real import RealRuntime
+from bookkeeper.sites.service import recovery_points
 from tests.support.tiering import stored_config
 from tests.support.waiting import until
 
@@ -26,7 +27,8 @@ async def test_a_claim_settles_the_ownership(op, monkeypatch):
     node, runtime = await op.add(), RealRuntime()
     tasks = TaskScope(runtime, "autorecovery")
     op.stack.push_async_callback(tasks.close)
-    tasks.spawn(run_autorecovery(runtime, Sources(node.conf).load(), node.id), name="autorecovery")
+    settings = Sources(node.conf).load()
+    tasks.spawn(run_autorecovery(runtime, settings, node.id, new_points=recovery_points(settings)), name="autorecovery")
     (op.root / "bucket").mkdir()
     url = (op.root / "bucket").as_uri()
     store = await op.stack.enter_async_context(op.store())

@@ -20,7 +20,8 @@ WITHOUT_COMMAND = {
     "topics-pending", "disk-waiting", "acls-not-enforced", "entries-damaged", "no-headroom", "repair-needs-space",
     "backup-overdue", "backup-failing", "no-backup", "consumer-deletions-missed",
     "bucket-failing", "bucket-damaged", "bucket-no-worker", "bucket-uploads-overdue", "bucket-deletions-stalled",
-    "bucket-disabling", "bucket-older-bookies",
+    "bucket-disabling", "bucket-older-bookies", "bucket-drill",
+    "bucket-no-recovery-point", "bucket-recovery-point-stale", "bucket-recovery-point-incomplete",
     "etcd-one-member",  # tests/integration/test_joined_nodes.py starts further machines
     "etcd-member-down", "etcd-two-members",  # tests/integration/test_etcd_members.py follows their advice
     "etcd-filling", "etcd-full",  # tests/integration/test_etcd_space.py follows their advice

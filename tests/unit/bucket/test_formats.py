@@ -1,4 +1,4 @@
-"""The stored formats of uploads and tier records (spec tiering §2, §3)."""
+"""The stored formats of uploads, tier records and manifests (spec tiering §2, §3; spec sites §3)."""
 
 import random
 from dataclasses import replace
@@ -7,6 +7,7 @@ import pytest
 
 from bookkeeper.bucket import keys
 from bookkeeper.bucket.index import Block, Index, checksum, compress_block, decode_block, decode_index, encode_index
+from bookkeeper.bucket.manifest import CutLedger, Row, decode_ledger, decode_manifest, encode_manifest
 from bookkeeper.errors import DamagedObject
 from bookkeeper.metadata.cluster_state.lost_entries import with_lost_entries
 from bookkeeper.metadata.cluster_state.tier_config import Position
@@ -84,3 +85,20 @@ def test_a_ledger_is_tiered_only_while_its_upload_is_stored_and_it_is_not_pinned
 def test_a_copied_or_forged_tier_record_is_void():
     assert tier_record(replace(with_tier_record(LEDGER, RECORD), ledger_id=8)) is None
     assert tier_record(with_tier_record(LEDGER, replace(RECORD, token=f"../{8:019}/{UPLOAD.token}"))) is None
+
+
+def test_a_manifest_survives_encoding_and_every_changed_or_missing_byte_is_noticed():
+    table = Row(0, 6, UPLOAD.token.encode(), False, 0, 50, 50, 1)
+    packed = Row(6, 4, UPLOAD.token.encode(), True, 70, 30, 90, 2)
+    ledgers = [
+        CutLedger(LEDGER, table, [packed], 5, is_cut_short=True),
+        CutLedger(replace(LEDGER, ledger_id=8), rows=[]),
+    ]
+    data = encode_manifest(ledgers)
+    found = decode_manifest("key", data)
+    assert [*found.values()] == ledgers
+    assert [decode_ledger("key", data[offset : offset + size]) for offset, size in found] == ledgers
+    for at in range(len(data)):
+        for damaged in (data[:at], data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]):
+            with pytest.raises(DamagedObject):
+                decode_manifest("key", damaged)

@@ -133,7 +133,8 @@ def holding(stored: dict[BookieId, int], width: int, used: int = 75) -> Snapshot
 
 
 def with_bucket(**changes) -> Snapshot:
-    return replace(SOUND, tier=replace(TierStatus("s3://bucket", "enabled", "owner", workers=1), **changes))
+    sound = TierStatus("s3://bucket", "enabled", "owner", workers=1, recovery_point_age_seconds=60.0)
+    return replace(SOUND, tier=replace(sound, **changes))
 
 
 CASES: dict[str, tuple[Snapshot, Severity]] = {
@@ -207,6 +208,10 @@ CASES: dict[str, tuple[Snapshot, Severity]] = {
     "bucket-no-worker": (with_bucket(workers=0), Severity.WARNING),
     "bucket-uploads-overdue": (with_bucket(waiting_ledgers=2, waiting_seconds=7200), Severity.WARNING),
     "bucket-deletions-stalled": (with_bucket(deletions_stalled=True), Severity.WARNING),
+    "bucket-no-recovery-point": (with_bucket(recovery_point_age_seconds=None), Severity.NOTE),
+    "bucket-recovery-point-stale": (with_bucket(recovery_point_age_seconds=301.0), Severity.WARNING),
+    "bucket-recovery-point-incomplete": (with_bucket(incomplete_ledgers=1), Severity.WARNING),
+    "bucket-drill": (with_bucket(ownership="drill", recovery_point_age_seconds=900.0), Severity.NOTE),
     "bucket-disabling": (with_bucket(state="disabling", recalling_ledgers=3), Severity.NOTE),
     "bucket-older-bookies": (
         replace(with_bucket(), services={A: BookieServiceInfo(endpoints=(), properties={})}),

@@ -45,6 +45,7 @@ REQUESTS = {
         m.ForceLedgerRequest(1),
         m.GetBookieInfoRequest(3),
         m.GetListOfEntriesRequest(1),
+        m.CutRequest(1, 0),
         m.AuthRequest("AuthDisabledPlugin", b"", version=V3),
     ],
 }

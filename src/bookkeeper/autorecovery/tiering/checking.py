@@ -16,6 +16,7 @@ from ...errors import BucketUnavailable, CorruptMetadata, DamagedObject, NoSuchL
 from ...metadata import walking
 from ...metadata.api import MetadataDriver
 from ...metadata.cluster_state.bookie_records import cluster_directory
+from ...metadata.cluster_state.restores import RestoreRecords
 from ...metadata.cluster_state.tier_config import Ownership, StoredTierConfig
 from ...metadata.cluster_state.tier_record import UploadState, needs_upload, tier_record
 from ...metadata.ledger_metadata import LedgerMetadata
@@ -94,6 +95,10 @@ async def await_point(driver: MetadataDriver, runtime: Runtime) -> None:
             raise BucketUnavailable("the metadata was restored meanwhile; flush again")
         if runtime.now() > check_at:
             _raise_if_hindered(await read_status(driver, runtime.wall_ms()), "there is no new recovery point")
+            if await RestoreRecords(driver, await driver.admin.instance_id()).awaits_roll_forward():
+                raise BucketUnavailable(
+                    "there is no new recovery point until you run `bookkeeper metadata roll-forward`"
+                )
             check_at = runtime.now() + STALL_SECONDS
         await asyncio.sleep(POLL_SECONDS)
 

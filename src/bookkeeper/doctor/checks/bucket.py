@@ -175,7 +175,7 @@ def incomplete_point(snapshot: Snapshot) -> Finding | None:
         "bucket-recovery-point-incomplete",
         Severity.WARNING,
         f"the recovery point may lack acknowledged entries of {counted(tier.incomplete_ledgers, 'ledger')}",
-        "start the bookies that these ledgers need, or give their lost entries up with `bookkeeper losses`",
+        "start the bookies that these ledgers need, or give their lost entries up (see docs/recover/lost-entries.md)",
     )
 
 
