@@ -42,7 +42,10 @@ def a_sweep_ignores_the_recovery_point(monkeypatch):
 
 @mutation(case(new_sites.test_a_revocation_after_the_cut_holds_at_every_later_site))
 def the_copy_of_the_acls_forgets_a_list_that_is_gone(monkeypatch):
-    monkeypatch.setattr(access, "load_access", returning(access.AccessCopy()))
+    def existing_only(self, before, copy, store=access.BucketAccess._replace):
+        return store(self, before, access.AccessCopy({path: each for path, each in copy.lists.items() if each.data}))
+
+    monkeypatch.setattr(access.BucketAccess, "_replace", existing_only)
 
 
 @mutation(case(new_sites.test_a_running_site_is_taken_over_only_by_force_and_then_turns_read_only, error=BaseException))

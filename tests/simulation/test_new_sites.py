@@ -144,15 +144,14 @@ async def acls(s):
 
 @scripted()
 async def test_a_revocation_after_the_cut_holds_at_every_later_site(s):
-    await s.do(s.namespace(GUARDED).acls.add([ACL]))
-    await s.next_point()
-    await s.do(s.namespace(GUARDED).acls.remove([ACL]))
-
-    def refuse_manifests(_machine, key, _data):  # so that the second site stores its ACLs, but has no point of its own
+    def refuse_manifests(_machine, key, _data):  # so that both sites store their ACLs, but no further point
         if key.endswith(keys.MANIFEST):
             raise BucketUnavailable("simulated")
 
+    await s.do(s.namespace(GUARDED).acls.add([ACL]))
+    await s.next_point()
     s.bucket.listeners.append(refuse_manifests)
+    await s.do(s.namespace(GUARDED).acls.remove([ACL]))
     await s.replace_site()
     assert not await acls(s)
     await asyncio.sleep(2 * TUNING.head_seconds)

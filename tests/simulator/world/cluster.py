@@ -35,6 +35,7 @@ from .world import Incarnation, Machine, SimulatedRuntime, World
 log = logging.getLogger(__name__)
 
 STORE = "store"
+URI = "memory://simulation"
 PORT = 3181
 SESSION_TIMEOUT_MS = 3000
 LONGEST_STALL = 3.0

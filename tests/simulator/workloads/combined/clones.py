@@ -13,10 +13,9 @@ from bookkeeper.metadata.api import MetadataDriver
 from bookkeeper.metadata.stores.records.store import PERMANENT, Table, Transaction
 from bookkeeper.sites.keeper import RecoveryPoints
 
-from ...world.cluster import SimulatedCluster
+from ...world.cluster import URI, SimulatedCluster
 from ...world.disk import SimulatedFiles
 from ..simulation import Simulation
-from .streams import URI
 
 T = TypeVar("T")
 

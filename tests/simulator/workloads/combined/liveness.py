@@ -32,6 +32,7 @@ LEDGER_FINDINGS: Mapping[str, Callable[[LedgerStats], LedgerTally]] = {
     "last-copy": lambda ledgers: ledgers.last_copy,
 }
 """The findings that count ledgers. They name only a few examples, so the count must be explained too."""
+POINT_FINDINGS = "bucket-failing", "bucket-recovery-point-stale", "bucket-recovery-point-incomplete"
 
 
 class Liveness:
@@ -102,6 +103,9 @@ class Liveness:
         if finding.name == "disk-failed":
             dead = {(cluster.bookie_id(n), root) for n in cluster.names for root in cluster.machine(n).disk.failed}
             return {(bookie, root) for bookie, each in snapshot.health.items() for root in each.substitutes} <= dead
+        if finding.name in POINT_FINDINGS and self._stranded:  # no cut can tell where that ledger ends
+            problems = snapshot.tier.problems.values()
+            return bool(problems) and all(each.endswith(f"{DEPARTED}, which took no part") for each in problems)
         if finding.name == "lost-bookies":
             return snapshot.down <= set(map(cluster.bookie_id, self._faults.lost))
         too_few = finding.name in ("too-few-bookies", "too-few-machines")

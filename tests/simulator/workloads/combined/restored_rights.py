@@ -24,9 +24,9 @@ from bookkeeper.topics.acls import Acl, Operation, Permission, ResourceType
 from bookkeeper.topics.credentials import ByUser, Credential, Credentials
 
 from ...checkers.history import Violation
+from ...world.cluster import URI
 from ..simulation import Simulation
 from ..streams.base import namespace_of
-from .streams import URI
 
 MACHINE = "guard"
 NAMESPACE = "/guarded"

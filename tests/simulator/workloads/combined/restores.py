@@ -37,12 +37,13 @@ from ...checkers.adopted_ledgers import check_adopted
 from ...checkers.history import Violation
 from ...checkers.named_replicas import NamedReplicaChecker
 from ...faults.nemesis import Nemesis
+from ...world.cluster import URI
 from ..ledgers.clients import Clients
 from ..simulation import Died, Simulation
 from ..streams.base import PATH, namespace_of
 from .restored_rights import NAMESPACE, RestoredRights
 from .rotating_backups import RotatingBackups
-from .streams import URI, StreamPrograms
+from .streams import StreamPrograms
 
 T = TypeVar("T")
 

@@ -16,8 +16,8 @@ from bookkeeper.metadata.cluster_state.backup_file import BackupError
 from bookkeeper.metadata.stores.memory import MemoryDriver
 
 from ...checkers.history import Violation
+from ...world.cluster import URI
 from ..simulation import Simulation
-from .streams import URI
 
 DIRECTORY = "/backups"
 

@@ -25,6 +25,7 @@ from bookkeeper.topics.catalog import Topics
 from ...checkers.compaction import LONG_GRACE
 from ...checkers.history import Violation
 from ...checkers.records import RecordChecker, Stream
+from ...world.cluster import URI
 from ..ledgers.clients import Program
 from ..ledgers.groups import as_group
 from ..ledgers.programs import Programs, eventually
@@ -32,7 +33,6 @@ from ..simulation import Simulation
 from ..streams.base import PATH, namespace_of
 from .configuration import KEYED_WRITERS
 
-URI = "memory://simulation"
 NAMES = ("a", "b", "c")
 TOPIC = "t"
 PARTITION = f"{TOPIC}/0"

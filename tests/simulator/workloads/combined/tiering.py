@@ -31,13 +31,13 @@ from ...checkers.history import Violation
 from ...checkers.tiers import TierChecker
 from ...faults.plan import KINDS, Group
 from ...world.bucket import BucketFaults
+from ...world.cluster import URI
 from ..ledgers.autorecovery import FINAL_SETTINGS
 from ..ledgers.configuration import Configuration
 from ..ledgers.programs import eventually
 from ..planned_faults import PlannedFaults
 from ..simulation import Simulation
 from .clones import Clone
-from .streams import URI
 
 T = TypeVar("T")
 

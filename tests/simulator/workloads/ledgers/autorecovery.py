@@ -6,6 +6,7 @@ import asyncio
 import random
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from bookkeeper.autorecovery.daemon import AutoRecovery
@@ -13,9 +14,10 @@ from bookkeeper.autorecovery.rebalancing.rebalancer import Goal, Rebalancer
 from bookkeeper.client.client import BookKeeper
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.runtime import TaskScope
+from bookkeeper.sites.keeper import RecoveryPoints
 from bookkeeper.types import BookieId
 
-from ...world.cluster import SESSION_TIMEOUT_MS, SimulatedCluster
+from ...world.cluster import SESSION_TIMEOUT_MS, URI, SimulatedCluster
 from .programs import Programs
 
 
@@ -94,7 +96,8 @@ async def run_autorecovery(
     runtime = bk.context.runtime
     name = runtime.hostname()
     config = ServerConfiguration.from_mapping(settings)
-    daemon = AutoRecovery(runtime, config, BookieId(f"{name}:0"), cluster.driver(name), bk)
+    points = partial(RecoveryPoints, uri=URI)
+    daemon = AutoRecovery(runtime, config, BookieId(f"{name}:0"), cluster.driver(name), bk, points)
     tasks = TaskScope(runtime, "healer")
     try:
         working = tasks.spawn(daemon.run(), name="autorecovery")

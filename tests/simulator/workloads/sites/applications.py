@@ -20,10 +20,10 @@ from bookkeeper.topics.acls import Acl, Operation, ResourceType
 from bookkeeper.topics.catalog import Topics
 
 from ...checkers.cuts import CutChecker
+from ...world.cluster import URI
 from ..broker.client import KafkaRecord, encode_batch
 from ..broker.requests import checked
 from ..broker.transactional import TransactionalProducer
-from ..combined.streams import URI
 from ..combined.transactions import ENDED
 from ..simulation import Simulation
 from ..streams.base import PATH, namespace_of

@@ -29,11 +29,10 @@ from bookkeeper.types import BookieId
 
 from ...faults.nemesis import Nemesis
 from ...faults.plan import draw_plan
-from ...world.cluster import SimulatedCluster
+from ...world.cluster import URI, SimulatedCluster
 from ..broker.brokers import PORT, SETTINGS
 from ..broker.client import KafkaClient
 from ..broker.requests import RequestFailed
-from ..combined.streams import URI
 from ..combined.tiering import WORKER_SETTINGS
 from ..ledgers.programs import eventually
 from ..simulation import SHORT_TIMEOUTS, Simulation

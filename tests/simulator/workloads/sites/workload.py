@@ -65,7 +65,10 @@ class SiteWorkload:
         sim.time_limit = 400.0
 
     def _new_site(self, prefix: str, bookies: int) -> Site:
-        return Site(self._sim, prefix, bookies, self._rng.choice((1, 2)), self._rng.choice((1, 1, 2)))
+        site = Site(self._sim, prefix, bookies, self._rng.choice((1, 2)), self._rng.choice((1, 1, 2)))
+        for bookie in site.cluster.names:  # so that a cut reaches the bookies several appends apart
+            self._sim.world.link(site.workers[0], bookie).latency += self._rng.choice((0.0, 0.0, 0.008, 0.018))
+        return site
 
     def _successor(self) -> Site:
         site = self._new_site(f"site{next(self._names)}-", self._rng.choice((3, 3, 4)))
