@@ -8,17 +8,21 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 from ...errors import NamespaceNotBoundError, StreamExistsError, StreamNotFoundError
 from ...metadata.api import Versioned
 from ...metadata.transactions import TreeTransaction, transact
 from ...metadata.tree import Node, Operation, RecordTree, Write
-from ...runtime.concurrency import concurrently
+from ...runtime.concurrency import AT_ONCE, concurrently, gather_bounded
 from . import layout
 from .naming import is_reserved, stream_name
 from .paths import LogPaths, check_layout, parse_allocation, parse_max_segment, parse_max_txid
 from .records import child_names
 from .retired_names import shows_retired
+
+NAMES_AT_ONCE = 1000
+"""A listing examines this many names of a directory before it yields the streams among and below them."""
 
 PARENTS_CHECKED = 200
 """Bounds the listings with which `Logs.parents` looks for nested streams."""
@@ -108,15 +112,24 @@ class Logs:
     async def names(self, prefix: str = "", *, recursive: bool = False) -> AsyncGenerator[str, None]:
         """Yield the names of the streams directly below `prefix` in ascending order; with `recursive`, of all below."""
         names = await self._names_below(prefix, fresh=True)
-        segment_directories = [LogPaths(self._namespace, name).segments for name in names]
-        nodes = await self._tree.get_many(segment_directories)
-        for name, node in zip(names, nodes, strict=True):
-            is_stream = node is not None  # a name without a segment list is only a directory
-            if is_stream:
-                yield name
+        for start in range(0, len(names), NAMES_AT_ONCE):
+            some = names[start : start + NAMES_AT_ONCE]
             if recursive:
-                async for nested in self.names(name, recursive=True):
-                    yield nested
+                some = await self._with_nested(some)
+            nodes = await self._tree.get_many([LogPaths(self._namespace, name).segments for name in some])
+            for name, node in zip(some, nodes, strict=True):
+                is_stream = node is not None  # a name without a segment list is only a directory
+                if is_stream:
+                    yield name
+
+    async def _with_nested(self, names: list[str]) -> list[str]:
+        """Return these names, each followed by all below it. Each level's listings share requests."""
+        found = []
+        while names:
+            found += names
+            listings = await gather_bounded(partial(self._names_below, fresh=True), names, AT_ONCE)
+            names = [name for listing in listings for name in listing]
+        return sorted(found, key=lambda name: name.split("/"))
 
     async def parents(self, prefix: str, streams: Sequence[str]) -> list[str]:
         """Return the names directly below `prefix` that act as directories, such as `orders` for `orders/eu`.
