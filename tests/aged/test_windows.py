@@ -117,7 +117,7 @@ async def requests(cluster, name, records):
 async def pages(cluster, name, _):
     views = await console(cluster)
     for start in ("0", "25"):
-        yield views["stream"](Request("GET", "/", {"name": name, "start": start}))
+        yield views["stream"](Request("GET", "/", {"name": name, "segments.start": start}))
     for start in ("", "earliest", "17/0/0"):
         yield views["records"](Request("GET", "/", {"name": name, "from": start}))
 
@@ -139,7 +139,7 @@ async def results(cluster, name, shape, probes):
         await writer.append(RECORD, txid=2**41)
         await writer.flush()
     elif shape != "whole":
-        await cluster.ns.truncate(name, DLSN(9, 1, 3), delete=shape == "deleted")
+        await cluster.ns.truncate(name, DLSN(9, 1, 3), delete=shape == "deleted", force=True)
     records = await read_all(cluster.ns, name)
     some = [*records[:: len(records) // 5], records[-1]]
     return [repr(records), *[await attempt(work) async for work in probes(cluster, name, some)]]

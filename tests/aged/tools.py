@@ -7,8 +7,8 @@ from tempfile import TemporaryDirectory
 
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.console.monitor import Monitor
+from bookkeeper.console.namespaces import Namespaces
 from bookkeeper.console.service import ConsoleOptions, _views
-from bookkeeper.console.streams import Streams
 from bookkeeper.web.messages import Request
 
 from .broker_apis import topic_of
@@ -193,15 +193,18 @@ NOT_RUN = {
 
 def views(runtime):
     monitor = Monitor(runtime, ServerConfiguration.from_mapping({"metadataServiceUri": URI}), interval=3600)
-    return monitor, _views(monitor, Streams(monitor, [NAMESPACE]), ConsoleOptions())
+    namespaces = Namespaces(monitor, [NAMESPACE])
+    return (monitor, namespaces), _views(monitor, namespaces, ConsoleOptions())
 
 
 async def console(cluster, _=None):
     """Start a console, and return its views once it has checked the ledgers and streams."""
-    monitor, found = views(cluster.runtime)
+    (monitor, namespaces), found = views(cluster.runtime)
     monitor.start()
+    namespaces.start()
     async with asyncio.timeout(60):
-        while None in (monitor.scan.finished, monitor.stream_pass.finished):
+        census = await namespaces.open(NAMESPACE)
+        while None in (monitor.scan.finished, monitor.stream_pass.finished, census.swept_at):
             await asyncio.sleep(1)
     return found
 
@@ -217,7 +220,8 @@ def page(name, case="", *, streams=CLUSTER, grows=None, **parameters):
 
 
 CONSOLE_ROWS = [
-    Row("Console.start", lambda c, *_: console(c), streams=CLUSTER, grows=every_ledger("indexes, in the background,")),
+    Row("Console.start", lambda c, *_: console(c), streams=CLUSTER, grows=every_ledger("indexes and measures", 5)),
+    page("status"),
     page("cluster"),
     page("machines"),
     page("bookies"),
@@ -227,9 +231,9 @@ CONSOLE_ROWS = [
     page("stream", name_="{stream}", streams=STREAMS, grows=COMPACTED),
     page("records", "latest", name_="{stream}", streams=STREAMS, grows=COMPACTED),
     page("records", "earliest", name_="{stream}", from_="earliest", streams=STREAMS, grows=COMPACTED),
-    page("space", grows=MEASURES),
+    page("space"),
     page("topics"),
-    page("topic", name_="{topic}", streams=PARTITIONS, grows=MEASURES),
+    page("topic", name_="{topic}", streams=PARTITIONS, grows=COMPACTED),
     page("groups"),
     page("group", name_="old"),
 ]

@@ -96,11 +96,17 @@ def test_lag_in_the_commands_and_doctor(behind):
 async def test_the_console_has_topics_and_lag(behind):
     async with console(behind) as url:
         listed = await view(f"{url}api/topics?q=ORD")
-        (row,) = listed["topics"]
-        assert (row["name"], row["offline"], row["records"], len(listed["brokers"])) == ("orders", 0, {"value": 5}, 2)
-        group = {"name": GROUP, "members": 1, "topics": ["orders"], "lag": {"value": 3}, "uncommitted": 0}
-        assert (await view(f"{url}api/topic?name=orders"))["groups"] == {"value": [group]}
-        assert (await view(f"{url}api/groups"))["groups"] == [group]
+        (row,) = listed["topics"]["rows"]
+        assert (row["name"], row["offline"], row["records"], row["lag"], len(listed["brokers"])) == (
+            "orders",
+            0,
+            5,
+            3,
+            2,
+        )
+        group = {"name": GROUP, "members": 1, "topics": ["orders"], "lag": 3, "uncommitted": 0, "failure": None}
+        assert (await view(f"{url}api/topic?name=orders"))["groups"]["rows"] == [group]
+        assert (await view(f"{url}api/groups"))["groups"]["rows"] == [group]
         assert [(await fetch(f"{url}api/{kind}?name=x")).status for kind in ("topic", "group")] == [404, 404]
 
 
@@ -112,7 +118,7 @@ async def test_the_browser_shows_a_groups_name_as_text(behind, tmp_path):
         for link, *texts in (
             ("Topics", "2 brokers", "online"),
             ("orders", "orders/1", shown),
-            ("Groups", "By name", shown),
+            ("Groups", "Members", shown),
             (shown, "rdkafka at", "Generation"),
         ):
             await browser.click(link)

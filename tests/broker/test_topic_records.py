@@ -24,7 +24,7 @@ from bookkeeper.topics.acls import Acl, Operation, PatternType, ResourceType
 from tests.support.browser import chromium
 from tests.support.monitored import view
 from tests.support.schema_registry import SchemaRegistry
-from tests.support.waiting import wait_until
+from tests.support.waiting import until, wait_until
 
 from .test_operations import command, findings
 from .test_python_clients import confluent_consumer, poll
@@ -213,7 +213,13 @@ async def test_the_pages_of_a_topic_have_each_record_once(cluster, registry):
             found = await page(start)
             seen, start = seen + numbers(found), found["value"]["newer"]
         assert seen == list(range(60))
-        assert numbers(await page()) == list(range(59, 34, -1))
+        seen, before = [], ""
+        while before is not None:
+            found = await page(before=before)
+            seen, before = seen + numbers(found), found["value"]["older"]
+        assert seen == list(range(59, -1, -1))
+        assert numbers(await page(found["value"]["newer"])) == list(range(10, 35))
+        assert numbers(await page(before=(await page("10"))["value"]["older"])) == list(range(29, 4, -1))
         assert numbers(await page(q="größe", partition=0)) == [57]
         assert "expected earliest" in (await page("soon"))["error"]
         registry.failures = 1
@@ -225,11 +231,14 @@ async def test_the_browser_shows_and_searches_records_as_text(cluster, registry,
         await browser.open(f"{url}#topic?name=sales")
         await browser.shows("<i>59", '"day": "2024-06-01"', "unlimited", "audit", "User:ann", "before replication")
         await browser.run("document.querySelector('summary').click()")
-        await browser.shows("trace: t1", "Resume")  # a refresh has left the record open
+        await browser.shows("trace: t1")
+        await until(lambda: browser.run("return document.querySelector('[data-paused] details[open]')"), pause=0.1)
         await browser.click("⇤ First")
-        await browser.shows("35 offsets after these")
+        await browser.shows("Oldest first; more follow")
         await browser.submit("input[name=q]", "größe")
         await browser.shows("3 found", "<img src=x class=injected>")
+        await browser.submit("input[name=q]", '"n": 17,   "note"')
+        await browser.shows("1 found", "<i>17")
         assert await browser.run("return document.querySelectorAll('.injected, td i').length") == 0
         await browser.resize(390, 800)
         assert await browser.run("return document.querySelector('summary').getBoundingClientRect().right") <= 390

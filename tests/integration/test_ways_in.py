@@ -14,6 +14,7 @@ import pytest
 import bookkeeper
 from bookkeeper import BookKeeperError
 from tests.chaos.process import Process, until
+from tests.support.browser import chromium
 from tests.support.joined import COMMAND, joined_cluster
 
 from .test_secure_cluster import profile, refused
@@ -147,6 +148,45 @@ async def test_a_writer_uses_all_data_and_a_reader_every_tool(tmp_path, caplog):
             code, found = await findings(cluster, "--profile", f"{role}.profile")
             assert (code, "consumer-lag" in found, "not-permitted" in found) == (1, True, role == "write"), found
             await check_console(cluster, role)
+
+
+@pytest.mark.long
+async def test_a_browser_signs_in_with_the_secret_and_loses_its_data_when_the_profile_is_revoked(tmp_path):
+    async with joined_cluster(tmp_path, 1, *ALONE) as cluster, chromium(tmp_path / "browser") as browser:
+        for role in "write", "read":
+            await profile(cluster, "create", role, "--role", role)
+        async with bookkeeper.open_namespace("/streams", create=True, profile=tmp_path / "write.profile") as namespace:
+            await namespace.topics.create("orders", 1)
+            async with namespace.topics.open_producer("orders") as producer:
+                await producer.send(b"confidential")
+        console = Process(tmp_path / "console.log")
+        console.spawn(*COMMAND, "console", "--port", 0, "--interval", 1, "--profile", tmp_path / "read.profile")
+        try:
+            await until(lambda: "console=" in console.output(), "the console's address")
+            address, root = re.search(r"console=((http://127.0.0.1:\d+/)\?secret=\S+)", console.output()).groups()
+            await browser.open(f"{root}#topics")
+            await browser.shows("No access", "Open the newest address")
+            await browser.open(address)
+            await browser.shows("3 of 3")
+            assert await browser.run("return [location.href, document.cookie]") == [root, ""]
+            await browser.command("/cookie", "DELETE")
+            await browser.open(address)
+            await browser.shows("open the newest address")
+            await browser.open(re.search(r"another browser, open (\S+)", console.output())[1])
+            await browser.click("Topics")
+            await browser.shows_rows("Topics", lambda rows: rows[0]["Records"] == "1")
+            await browser.click("orders")
+            await browser.shows("confidential")
+
+            await profile(cluster, "revoke", "read")
+            await browser.shows("No access", "profile read was revoked")
+            assert "confidential" not in await browser.text()
+            await browser.click("Topics")
+            await browser.shows("No access")
+            assert "orders" not in await browser.text()
+            assert await browser.errors() == []
+        finally:
+            await console.stop()
 
 
 @pytest.mark.long

@@ -24,6 +24,8 @@ FLAGS = [
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
     "--window-size=1400,1000",
 ]
+TAB = "\ue004"
+ENTER = "\ue007"
 
 
 class Browser:
@@ -63,14 +65,61 @@ class Browser:
             raise AssertionError(f"{texts} not in:\n{await self.text()}") from None
 
     async def click(self, label):
-        """Find and click in one step, because a refresh replaces the elements."""
-        await self.run(
-            "[...document.querySelectorAll('a, button')].find(e => e.innerText == arguments[0]).click()", label
-        )
+        """Wait for a link or button. Find and click it in one step, because a refresh replaces the elements."""
+        script = """const places = ":is(header, #controls, #view:not(.loading))";
+            const controls = document.querySelectorAll(`${places} :is(a, button)`);
+            const found = [...controls].find((each) => each.innerText == arguments[0]);
+            found?.click();
+            return Boolean(found);"""
+        await until(lambda: self.run(script, label), f"the page has {label}", pause=0.1)
 
     async def submit(self, selector, text):
-        (element,) = (await self.command("/element", using="css selector", value=selector)).values()
-        await self.command(f"/element/{element}/value", text=text + "\n")
+        """Replace the text of a field, and press Enter."""
+        await self.run("const field = document.querySelector(arguments[0]); field.focus(); field.select()", selector)
+        await self.command("/goog/cdp/execute", cmd="Input.insertText", params={"text": text})
+        await self.press(ENTER)
+
+    async def press(self, keys):
+        strokes = [{"type": kind, "value": key} for key in keys for kind in ("keyDown", "keyUp")]
+        await self.command("/actions", actions=[{"type": "key", "id": "keyboard", "actions": strokes}])
+
+    async def point_at(self, selector):
+        """Scroll to an element, and move the mouse to its left end."""
+        x, y = await self.run(
+            """const element = document.querySelector(arguments[0]);
+            element.scrollIntoView({block: "center"});
+            const box = element.getBoundingClientRect();
+            return [box.left + 5, box.top + box.height / 2];""",
+            selector,
+        )
+        await self._mouse({"type": "pointerMove", "x": int(x), "y": int(y), "duration": 0})
+
+    async def click_here(self):
+        await self._mouse({"type": "pointerDown", "button": 0}, {"type": "pointerUp", "button": 0})
+
+    async def _mouse(self, *actions):
+        await self.command("/actions", actions=[{"type": "pointer", "id": "mouse", "actions": actions}])
+
+    async def rows(self, card):
+        """Return the rows of the table in the card with this title, each with its cells by column."""
+        return await self.run(
+            """const card = document.querySelector(`section[data-key="${arguments[0]}"]`);
+            const cells = (row) => [...row.cells].map((cell) => [cell.dataset.title, cell.innerText.trim()]);
+            return [...card?.querySelectorAll("tbody tr") ?? []].map((row) => Object.fromEntries(cells(row)));""",
+            card,
+        )
+
+    async def shows_rows(self, card, condition):
+        """Wait until a card has rows that meet the condition, and return them."""
+
+        async def matching():
+            rows = await self.rows(card)
+            return rows and condition(rows) and rows
+
+        try:
+            return await until(matching, pause=0.1)
+        except TimeoutError:
+            raise AssertionError(f"{card} has other rows:\n{await self.text()}") from None
 
     async def errors(self):
         """Script errors and violations of the content security policy."""

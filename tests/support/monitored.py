@@ -14,7 +14,7 @@ import bookkeeper
 from bookkeeper.autorecovery.daemon import run_autorecovery
 from bookkeeper.bookie.bookie import Bookie
 from bookkeeper.config import ServerConfiguration
-from bookkeeper.console import monitor
+from bookkeeper.console import pacing
 from bookkeeper.console.service import ConsoleOptions, serve_console
 from bookkeeper.errors import ServiceUnavailable
 from bookkeeper.http_api.metrics import store
@@ -50,11 +50,13 @@ async def fetch(url, method="GET", *, token=None, tls=None, headers=()):
 
 
 async def view(url, condition=lambda _: True, **credentials):
-    """The JSON of a console view, once the first scan has finished and the condition holds."""
+    """The JSON of a console view, once the first scan and census have finished and the condition holds."""
 
     async def check():
         data = (await fetch(url, **credentials)).json
-        return data["status"]["scan_age"] is not None and "error" not in data and condition(data) and data
+        census = data.get("census", {"swept_age": 0, "unmeasured": 0})
+        is_read = None not in (data["status"]["scan_age"], census["swept_age"]) and not census["unmeasured"]
+        return is_read and "error" not in data and condition(data) and data
 
     return await until(check, f"the condition on {url}", pause=0.1)
 
@@ -140,7 +142,7 @@ class Monitored:
 @pytest.fixture
 async def monitored(tmp_path, monkeypatch):
     monkeypatch.setattr(store, "INTERVAL_SECONDS", 0.1)
-    monkeypatch.setattr(monitor, "SCAN_PAUSE_FACTOR", 2)
+    monkeypatch.setattr(pacing, "SCAN", pacing.Share(2))
     async with AsyncExitStack() as held:
         cluster = Monitored(tmp_path, held)
         await init_cluster(cluster.runtime)

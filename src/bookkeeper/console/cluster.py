@@ -16,16 +16,23 @@ from ..metadata import configured_service_uri
 from ..topics.members import read_brokers
 from ..types import BookieId
 from ..version import __version__
+from ..web.messages import Request
+from .listing import Listing
 from .monitor import BookieMetrics, Monitor
-from .streams import Streams, part
+from .namespaces import Namespaces
+from .parts import part
+from .risk import data_at_risk
 from .traffic import combine
+
+RISK_PAGE_SIZE = 10
 
 
 def status(monitor: Monitor) -> dict[str, Any]:
     """Return the cluster status for the header of every view."""
     snapshot, scan = monitor.snapshot, monitor.scan
     worst = max((finding.severity for finding in findings(monitor)), default=Severity.NOTE)
-    complete = None not in (scan.finished, monitor.stream_pass.finished, monitor.marks)
+    checked = monitor.stream_pass.finished
+    complete = None not in (scan.finished, checked, monitor.marks)
     return {
         "store": re.sub(r"//[^/]*@", "//", configured_service_uri(monitor.config)),
         "version": __version__,
@@ -35,6 +42,7 @@ def status(monitor: Monitor) -> dict[str, Any]:
         "age": None if snapshot is None else max(0, monitor.runtime.wall_ms() - snapshot.now_ms) / 1000,
         "scanned": scan.ledgers.count,
         "scan_age": None if scan.finished is None else monitor.runtime.now() - scan.finished,
+        "streams_age": None if checked is None else monitor.runtime.now() - checked,
         "scan_outdated": scan.available != monitor.available,
     }
 
@@ -65,7 +73,7 @@ def _own_findings(monitor: Monitor) -> Iterator[Finding]:
             yield Finding(name, Severity.WARNING, f"{what} {', '.join(bookies)}", "see the logs of these bookies")
 
 
-def overview(monitor: Monitor) -> dict[str, Any]:
+def overview(monitor: Monitor, namespaces: Namespaces, request: Request) -> dict[str, Any]:
     snapshot, marks, scan = monitor.snapshot, monitor.marks, monitor.scan
     repair = None
     if snapshot is not None and marks is not None:
@@ -77,7 +85,10 @@ def overview(monitor: Monitor) -> dict[str, Any]:
             "peak": max(marks.marked.count, min(monitor.peak_marks, scan.ledgers.count)),  # some may be deleted
             "oldest_ms": marks.oldest_mark_ms,
         }
+    at_risk = data_at_risk(monitor, namespaces)
     return {
+        "at_risk": Listing.of(request, "-risk", "risk", RISK_PAGE_SIZE).page(at_risk, ("name", "streams")),
+        "named_ledgers": sum(row["ledgers_at_risk"] for row in at_risk),
         "findings": [finding.as_json() for finding in findings(monitor)],
         "ledgers": {
             "count": scan.ledgers.count,
@@ -91,12 +102,12 @@ def overview(monitor: Monitor) -> dict[str, Any]:
     }
 
 
-async def machines(monitor: Monitor, streams: Streams) -> dict[str, Any]:
+async def machines(monitor: Monitor, namespaces: Namespaces) -> dict[str, Any]:
     async def brokers() -> list[dict[str, Any]]:
         found = []
-        for where in streams.allowed:
+        for where in namespaces.allowed:
             with suppress(NamespaceNotBoundError):
-                nodes = await read_brokers(await streams.open(where))
+                nodes = await read_brokers((await namespaces.open(where)).namespace)
                 for node in sorted(nodes.values()):
                     listeners = [f"{name}://{at}" for name, at in node.endpoints.items()]
                     found.append({"id": node.id, "namespace": where, "listeners": listeners})

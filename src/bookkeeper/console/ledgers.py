@@ -14,40 +14,50 @@ from ..metadata.ledger_metadata import LedgerMetadata
 from ..quorum.distribution import Distribution
 from ..runtime.concurrency import concurrently
 from ..web.messages import MAX_ID, BadBodyError, Request
-from .ledger_index import ALL, problems, terms_of
+from .ledger_index import COLUMNS, figures_of, problems, terms_of
+from .listing import Listing
 from .monitor import Monitor
+from .namespaces import Namespaces
 from .previews import preview
+from .risk import ledgers_named, streams_of
 
 PAGE_SIZE = 50
 
 _ID = re.compile(r"[0-9]{1,19}|0x[0-9a-fA-F]{1,16}")
 
 
-async def search(monitor: Monitor, request: Request) -> dict[str, Any]:
-    """Return a page of ledgers, newest first. `q` is a ledger id or a custom metadata value."""
+async def search(monitor: Monitor, namespaces: Namespaces, request: Request) -> dict[str, Any]:
+    """Return a page of ledgers. `q` is a ledger id, a custom metadata value, or the name of a stream or topic."""
     admin = await monitor.admin()
     given, index = request.parameters, monitor.scan.index
-    query = given.get("q", "").strip()
-    terms = {(name, given[name]) for name in ("state", "health", "bookie") if given.get(name)}
-    terms = (terms | {("value", query)} if query else terms) or {ALL}
-    ids, following = index.page(terms, request.integer("start", MAX_ID), PAGE_SIZE)
-    exact = int(query, 16 if "x" in query else 10) if _ID.fullmatch(query) and "start" not in given else -1
-    if 0 <= exact <= MAX_ID and exact not in ids:
-        ids.insert(0, exact)
+    listing = Listing.of(request, "-id", size=PAGE_SIZE)
+    terms = frozenset((name, given[name]) for name in ("state", "health", "bookie") if given.get(name))
+    among = await _matching(monitor, namespaces, listing.query) if listing.query else None
+    selected = index.select(terms, among, listing.column(("id", *COLUMNS)))
+    ids = [selected[-1 - at if listing.is_descending else at] for at in listing.positions(len(selected))]
     found = await concurrently(_read(admin, ledger_id) for ledger_id in ids)
+    streams = streams_of(namespaces, ids)
+    rows = [
+        {**_summary(monitor, ledger_id, record), "stream": streams.get(ledger_id)}
+        for ledger_id, record in zip(ids, found, strict=True)
+        if record is not None and terms <= terms_of(record, monitor.available)
+    ]
     return {
-        "ledgers": [
-            _summary(monitor, ledger_id, record)
-            for ledger_id, record in zip(ids, found, strict=True)
-            if record is not None and (ledger_id == exact or terms <= terms_of(record, monitor.available))
-        ],
-        "next": None if following is None else str(following),
-        "partial": bool(query) and not index.has_all_values,
+        "ledgers": listing.as_json(rows, len(selected)),
+        "partial": bool(listing.query) and not index.has_all_values,
         "bookies": sorted(monitor.available | monitor.snapshot.cookies) if monitor.snapshot else [],
     }
 
 
-async def detail(monitor: Monitor, request: Request) -> dict[str, Any]:
+async def _matching(monitor: Monitor, namespaces: Namespaces, query: str) -> frozenset[int]:
+    found = {*monitor.scan.index.ids(("value", query)), *ledgers_named(namespaces, query)}
+    exact = int(query, 16 if "x" in query else 10) if _ID.fullmatch(query) else -1
+    if 0 <= exact <= MAX_ID and await _read(await monitor.admin(), exact) is not None:
+        found.add(exact)
+    return frozenset(found)
+
+
+async def detail(monitor: Monitor, namespaces: Namespaces, request: Request) -> dict[str, Any]:
     if "id" not in request.parameters:
         raise BadBodyError("id is required")
     ledger_id = request.integer("id")
@@ -57,6 +67,7 @@ async def detail(monitor: Monitor, request: Request) -> dict[str, Any]:
     members = dict.fromkeys(bookie for ensemble in record.ensembles.values() for bookie in ensemble)
     return {
         **_summary(monitor, ledger_id, record),
+        "stream": streams_of(namespaces, [ledger_id]).get(ledger_id),
         "digest": record.digest_type.name if record.digest_type else None,
         "custom": [[key, preview(value)] for key, value in record.custom_metadata.items()],
         "fragments": _fragments(monitor, record),
@@ -78,15 +89,7 @@ def _summary(monitor: Monitor, ledger_id: int, record: LedgerMetadata | CorruptM
     summary = {"id": str(ledger_id), "health": next(iter(problems(record, monitor.available)), "ok")}
     if isinstance(record, CorruptMetadata):
         return summary
-    return {
-        **summary,
-        "state": record.state.name.lower(),
-        "quorums": list(record.quorums),
-        "entries": record.last_entry_id + 1 if record.closed else None,
-        "length": record.length if record.closed else None,
-        "created_ms": record.ctime if record.ctime > 0 else None,
-        "fragment_count": len(record.ensembles),
-    }
+    return {**summary, "state": record.state.name.lower(), "quorums": list(record.quorums), **figures_of(record)}
 
 
 def _fragments(monitor: Monitor, record: LedgerMetadata) -> list[dict[str, Any]]:

@@ -2,8 +2,8 @@
 
 Five independent loops read the bookies' states, their metrics, the repair queue, all ledger metadata, and the streams
 and topics. A failure or a slow step in one does not delay the others, and its last result stays available together with
-the error. The last three grow with the cluster, so they pause in proportion to their duration, and ledgers and streams
-are checked only while a page is open. Together they run the same inspections as `Admin.diagnose`.
+the error. The costly ones pause in proportion to their duration (`pacing`), and ledgers and streams are checked only
+while a page is open. Together they run the same inspections as `Admin.diagnose`.
 """
 
 from __future__ import annotations
@@ -12,11 +12,13 @@ import asyncio
 import logging
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Hashable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 from ..administration.admin import Admin, connect_admin
+from ..administration.bookies import BookieState
+from ..client.client import BookKeeper
 from ..config import ServerConfiguration
 from ..doctor.checks import run_checks
 from ..doctor.findings import Finding
@@ -32,8 +34,9 @@ from ..metadata.uri import gateway_port
 from ..runtime import Runtime, TaskScope, guarded
 from ..security.access import REFUSAL_PREFIX
 from ..types import BookieId
-from . import traffic
-from .ledger_index import LedgerIndex, terms_of
+from . import pacing, traffic
+from .ledger_index import LedgerIndex
+from .parts import reason
 from .scrape import ScrapeError, Scraper, metrics_endpoint
 
 log = logging.getLogger(__name__)
@@ -42,9 +45,8 @@ HISTORY_POINTS = 720
 POLL_TIMEOUT_SECONDS = 30.0
 IDLE_SECONDS = 120.0
 """Scans of ledgers and streams stop this long after the last request."""
-SCAN_PAUSE_FACTOR = 20
-"""The pause after a scan, in multiples of its duration, unless the bookies or the repair queue change."""
 BUSY_PAUSE_FACTOR = 2
+"""The pause after a scan, in multiples of its duration, once the cluster has changed."""
 MAX_QUEUE_PAUSE_SECONDS = 60.0
 
 
@@ -54,6 +56,7 @@ class Pass:
 
     available: frozenset[BookieId] = frozenset()
     marked: int = 0
+    offline: int = 0
     finished: float | None = None
     duration: float = 0.0
 
@@ -92,6 +95,7 @@ class Monitor:
         self._store = StoreMonitor(runtime, lambda: self._admin.cluster if self._admin else None)
         self._polled = asyncio.Event()
         self._marks_due = -math.inf
+        self._poll_pace = pacing.Pace(runtime, interval, pacing.STATUS)
         self.requested_at = runtime.now()
         self.errors: dict[str, str] = {}
         """Why the last step of a loop failed, by the loop's name."""
@@ -107,6 +111,8 @@ class Monitor:
         """The last complete scan, or the first one while it runs."""
         self.stream_pass = Pass()
         self._stream_findings: list[Finding] = []
+        self.offline_partitions: dict[str, int] = {}
+        """By namespace, from its census. A change makes the findings of streams outdated."""
         self.metrics: dict[BookieId, BookieMetrics] = {}
         self.history: deque[dict[str, float]] = deque(maxlen=HISTORY_POINTS)
 
@@ -114,7 +120,11 @@ class Monitor:
         self._tasks.spawn(self._store.run(), name="store")
         steps = {"cluster": self._poll, "metrics": self._scrape, "repair queue": self._count, "ledgers": self._rescan}
         for name, step in (steps | {"streams": self._check_streams}).items():
-            self._tasks.spawn(self._repeat(name, step), name=name)
+            self.repeat(name, step)
+
+    def repeat(self, name: str, step: Callable[[], Awaitable[None]]) -> None:
+        """Run a step once per interval until `close`. Its failure is reported as "cannot read the `name`"."""
+        self._tasks.spawn(self._repeat(name, step), name=name)
 
     async def close(self) -> None:
         await self._tasks.close()
@@ -122,17 +132,30 @@ class Monitor:
             await self._admin.close()
 
     @property
+    def is_refused(self) -> bool:
+        """Whether the console's profile was revoked, or has expired."""
+        return REFUSAL_PREFIX in self.errors.get("cluster", "")
+
+    @property
     def store_error(self) -> str:
         """Why the metadata store cannot be read; empty if it can."""
-        if REFUSAL_PREFIX in (error := self.errors.get("cluster", "")):  # it was revoked, or has expired
-            return error
-        if self._admin is not None and not self._store.connected:
+        if self._admin is not None and not self._store.connected and not self.is_refused:
             return f"no connection for {math.ceil(self._store.outage_seconds)} s"
-        return error
+        return self.errors.get("cluster", "")
 
     @property
     def available(self) -> frozenset[BookieId]:
         return self.snapshot.available if self.snapshot else frozenset()
+
+    @property
+    def is_viewed(self) -> bool:
+        """Whether a page has been open lately."""
+        return self.runtime.now() <= self.requested_at + IDLE_SECONDS
+
+    @property
+    def condition(self) -> Hashable:
+        """A value that changes whenever a bookie or the store fails or recovers."""
+        return self._store.outages, frozenset((bookie, self.state(bookie)) for bookie in self.available)
 
     async def admin(self) -> Admin:
         """Return the cluster's `Admin` after the first poll. Raises `ServiceUnavailable` during an outage."""
@@ -169,10 +192,9 @@ class Monitor:
                     await step()
                     self.errors.pop(name, None)
                 except (BookKeeperError, OSError) as error:
-                    reason = str(error) or "the request timed out"
                     if name not in self.errors and (name == "cluster" or not self.store_error):
-                        log.warning("cannot read the %s: %s", name, reason)
-                    self.errors[name] = reason
+                        log.warning("cannot read the %s: %s", name, reason(error))
+                    self.errors[name] = reason(error)
                 except Exception:
                     self.errors[name] = "unexpected error; see the console's log"
                     raise
@@ -182,10 +204,22 @@ class Monitor:
         try:
             async with asyncio.timeout(POLL_TIMEOUT_SECONDS):
                 self._admin = self._admin or await connect_admin(config=self.config, runtime=self.runtime)
-                client = self._admin.client
-                self.snapshot = snapshot = await inspect_status(client)
+                signs = await self._signs_of_change(self._admin)
+                if "cluster" in self.errors or self._poll_pace.is_due(signs):
+                    with self._poll_pace.run(signs):
+                        await self._inspect(self._admin.client)
         finally:
             self._polled.set()
+
+    async def _signs_of_change(self, admin: Admin) -> Hashable:
+        """Return what two requests and the last scrapes show of the bookies. A full inspection makes dozens."""
+        writable = await admin.bookies.ids(BookieState.WRITABLE)
+        read_only = await admin.bookies.ids(BookieState.READ_ONLY)
+        silent = [bookie for bookie, metrics in self.metrics.items() if metrics.error]
+        return tuple(writable), tuple(read_only), tuple(silent)
+
+    async def _inspect(self, client: BookKeeper) -> None:
+        self.snapshot = snapshot = await inspect_status(client)
         known = snapshot.cookies | self.available
         self.services = {key: info for key, info in (self.services | snapshot.services).items() if key in known}
         self.racks = {bookie: client.context.placement.location(bookie) for bookie in self.services}
@@ -238,7 +272,7 @@ class Monitor:
             self.scan = scan
 
         def index(ledger_id: int, record: LedgerMetadata | CorruptMetadata) -> None:
-            scan.index.add(ledger_id, terms_of(record, scan.available))
+            scan.index.add(ledger_id, record, scan.available)
 
         if await self._run_if_due(lambda: inspect_ledgers(client, scan.snapshot, index), scan, last):
             self.scan = scan
@@ -260,10 +294,11 @@ class Monitor:
         """Run a check as the pass `new`, unless `last` is too recent or no page is open. Return whether it ran."""
         started, outages = self.runtime.now(), self._store.outages
         new.available, new.marked = self.available, self.marks.marked.count if self.marks else 0
+        new.offline = sum(self.offline_partitions.values())
         if last.finished is not None:
-            unchanged = (new.available, new.marked) == (last.available, last.marked)
-            pause = last.duration * (SCAN_PAUSE_FACTOR if unchanged else BUSY_PAUSE_FACTOR)
-            if started < last.finished + pause or started > self.requested_at + IDLE_SECONDS:
+            unchanged = (new.available, new.marked, new.offline) == (last.available, last.marked, last.offline)
+            pause = pacing.SCAN.pause(last.duration, self.interval) if unchanged else last.duration * BUSY_PAUSE_FACTOR
+            if started < last.finished + pause or not self.is_viewed:
                 return False
         await run()
         new.finished = self.runtime.now()

@@ -20,19 +20,21 @@ from ..web.messages import JSON, BadBodyError, Handler, Reply, Request
 from ..web.routes import Routes
 from ..web.security import secured_server
 from ..web.server import AdminServer
-from . import cluster, ledgers
+from . import cluster, groups, ledgers, pacing
 from .monitor import Monitor
+from .namespaces import Namespaces
 from .sign_in import SignIn
-from .streams import Streams
+from .streams import StreamViews
 from .topics import TopicViews
 
 REQUEST_TIMEOUT_SECONDS = 25.0
 
+SCRIPTS = ("app", "chart", "cluster", "dom", "ledgers", "lists", "patch", "records", "streams", "topics")
 STATIC = {
     "/": ("index.html", "text/html"),
     "/style.css": ("style.css", "text/css"),
     "/icon.svg": ("icon.svg", "image/svg+xml"),
-    **{f"/{name}.js": (f"{name}.js", "text/javascript") for name in ("app", "chart", "dom", "records", "views")},
+    **{f"/{name}.js": (f"{name}.js", "text/javascript") for name in SCRIPTS},
 }
 HEADERS = (
     (
@@ -55,7 +57,7 @@ class ConsoleOptions:
     host: str = "127.0.0.1"
     port: int = 8090
     namespaces: Sequence[str] = ("/streams",)
-    interval: float = 5.0
+    interval: float = pacing.DEFAULT_INTERVAL
     registry: Mapping[str, str] | None = None
     """The settings of a schema registry's client."""
     on_address: Callable[[str], None] | None = None
@@ -66,12 +68,13 @@ class ConsoleOptions:
 async def serve_console(runtime: Runtime, config: ServerConfiguration, options: ConsoleOptions) -> AsyncIterator[str]:
     """Serve the console and yield its URL. The cluster may be down. Raises `OSError`, `ConfigurationError`."""
     monitor = Monitor(runtime, config, options.interval)
-    streams = Streams(monitor, options.namespaces)
+    namespaces = Namespaces(monitor, options.namespaces)
     public = {"/heartbeat": _constant(Reply(200, b"OK\n"))}
     for path, (name, kind) in STATIC.items():
         content = (files(__package__) / "static" / name).read_bytes()
         public[path] = _constant(Reply(200, content, f"{kind}; charset=utf-8", headers=HEADERS))
-    api = {f"/api/{name}": partial(_respond, monitor, view) for name, view in _views(monitor, streams, options).items()}
+    views = _views(monitor, namespaces, options)
+    api = {f"/api/{name}": partial(_respond, monitor, view) for name, view in views.items()}
     sign_in = None
 
     def address() -> str:
@@ -91,38 +94,44 @@ async def serve_console(runtime: Runtime, config: ServerConfiguration, options: 
             runtime, config, options.host, handlers, public, name="the console", host_setting="--host"
         )
     async with AsyncExitStack() as held:
-        for part in (monitor, streams, server):
+        for part in (namespaces, monitor, server):
             held.push_async_callback(part.close)
         await server.start(options.host, options.port, remedy="choose another --host or --port")
         monitor.start()
+        namespaces.start()
         yield address()
 
 
-def _views(monitor: Monitor, streams: Streams, options: ConsoleOptions) -> dict[str, View]:
-    async def overview(_request: Request) -> dict[str, Any]:
-        return cluster.overview(monitor)
+def _views(monitor: Monitor, namespaces: Namespaces, options: ConsoleOptions) -> dict[str, View]:
+    async def status(_request: Request) -> dict[str, Any]:
+        return {}  # every response has it
+
+    async def overview(request: Request) -> dict[str, Any]:
+        return cluster.overview(monitor, namespaces, request)
 
     async def bookies(_request: Request) -> dict[str, Any]:
         return cluster.bookies(monitor)
 
     async def machines(_request: Request) -> dict[str, Any]:
-        return await cluster.machines(monitor, streams)
+        return await cluster.machines(monitor, namespaces)
 
-    topics = TopicViews(monitor, streams, options.registry)
+    streams = StreamViews(monitor, namespaces)
+    topics = TopicViews(monitor, namespaces, options.registry)
     return {
+        "status": status,
         "cluster": overview,
         "bookies": bookies,
         "machines": machines,
-        "ledgers": partial(ledgers.search, monitor),
-        "ledger": partial(ledgers.detail, monitor),
+        "ledgers": partial(ledgers.search, monitor, namespaces),
+        "ledger": partial(ledgers.detail, monitor, namespaces),
         "streams": streams.search,
         "stream": streams.detail,
         "records": streams.records,
         "space": streams.space,
-        "topics": topics.topics,
-        "topic": topics.topic,
-        "groups": topics.groups,
-        "group": topics.group,
+        "topics": topics.search,
+        "topic": topics.detail,
+        "groups": partial(groups.search, namespaces),
+        "group": partial(groups.detail, namespaces),
     }
 
 
@@ -136,7 +145,7 @@ def _constant(reply: Reply) -> Handler:
 async def _respond(monitor: Monitor, view: View, request: Request) -> Reply:
     if request.method != "GET":
         return READ_ONLY
-    monitor.requested_at = monitor.runtime.now()
+    started = monitor.requested_at = monitor.runtime.now()
     try:
         async with asyncio.timeout(REQUEST_TIMEOUT_SECONDS):
             code, body = 200, await view(request)
@@ -146,4 +155,8 @@ async def _respond(monitor: Monitor, view: View, request: Request) -> Reply:
         code, body = 404, {"error": str(error)}
     except (BookKeeperError, OSError) as error:
         code, body = 503, {"error": str(error) or "the metadata store did not respond in time"}
-    return Reply(code, json.dumps({"status": cluster.status(monitor), **body}).encode(), JSON, headers=HEADERS)
+    if monitor.is_refused:
+        return Reply(403, f"{monitor.store_error}\n".encode(), headers=HEADERS)
+    pause = pacing.PAGE.pause(monitor.runtime.now() - started, monitor.interval)
+    content = json.dumps({"status": cluster.status(monitor), "pause": pause, **body})
+    return Reply(code, content.encode(), JSON, headers=HEADERS)

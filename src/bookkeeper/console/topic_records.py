@@ -1,25 +1,31 @@
-"""Pages of a topic's records, and a bounded search in them. Takes no lock and recovers nothing."""
+"""Pages of a topic's records in both directions, and a bounded search in them. Takes no lock and recovers nothing.
+
+A page starts at `from` and goes forwards, or else goes backwards from `before` or from the end. Its links to the
+neighbouring pages name an offset for each partition.
+"""
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
 from functools import partial
 from typing import Any
 
-from .. import Namespace, TopicRecord
+from .. import EARLIEST, Namespace, SequenceId, TopicRecord
+from ..errors import IncorrectParameterError
 from ..runtime import Runtime
-from ..streams.reading.starts import CLOCK_TXIDS
+from ..streams.reading.starts import parse_start, shown_time
 from ..tables.serde.display import Display, Shown, can_decode
 from ..topics.consumer import TopicConsumer
+from ..topics.offsets import Offsets
 from ..topics.topic import Topic
 from ..web.messages import Request
-from .previews import formatted, preview
-from .records import MAX_HEADERS, PAGE_SIZE, SEARCH_BYTES, SEARCH_RECORDS, SEARCH_SECONDS, VALUE_BYTES
+from .backwards import newest_first
+from .listing import PAGE_SIZE
+from .previews import LONG_BYTES, contents, preview
+from .records import GONE, valid_time
+from .search import Search
 
-LATEST_RECORDS = 1000
-"""The page of the latest records reads about this many, and at least one of each partition."""
 REGISTRY_DEFAULTS = {"timeout": "3"}
 
 Batches = AsyncGenerator[list[TopicRecord], None]
@@ -28,46 +34,85 @@ Batches = AsyncGenerator[list[TopicRecord], None]
 async def page(
     namespace: Namespace, topic: Topic, request: Request, registry: Mapping[str, str] | None
 ) -> dict[str, Any]:
-    """Return the records from `from` on that contain `q`, with the start of the next page; or else the latest ones."""
-    runtime, start, query = namespace.context.runtime, request.parameters.get("from"), request.parameters.get("q", "")
-    only = [request.integer("partition")] if request.parameters.get("partition") else None
+    """Return a page of the records that contain `q`. With `whole`, return only the record at `from`, but all of it."""
+    runtime, given = namespace.context.runtime, request.parameters
+    only = [request.integer("partition")] if given.get("partition") else None
     consumer = TopicConsumer(namespace, topic, only, recovers=False)
-    if not start and not query:
-        depth = min(max(LATEST_RECORDS // (1 if only else topic.partitions), 1), PAGE_SIZE)
-        await consumer.seek(-depth)
-        async with aclosing(_decoded(runtime, _latest(consumer), topic, registry)) as records:
-            return {
-                "records": [_describe(each) async for each in records],
-                "depth": depth if depth < PAGE_SIZE else None,
-            }
-    await consumer.seek(start or "earliest")
-    offsets = {index: each.start for index, each in consumer.ranges.items()}
-    found, scanned, size, undecoded, remaining, deadline = [], 0, 0, 0, 0, runtime.now() + SEARCH_SECONDS
-    async with aclosing(_decoded(runtime, consumer.batches(tail=False), topic, registry)) as records:
+    await consumer.seek(EARLIEST)
+    bounds = dict(consumer.ranges)
+    is_forward = bool(given.get("from"))
+    origin = await _locate(runtime, consumer, given.get("from") or given.get("before"))
+    if is_forward:
+        await consumer.seek(origin)
+        batches = consumer.batches(tail=False)
+    else:
+        batches = _backwards(namespace, topic, {n: Offsets(each.start, origin[n]) for n, each in bounds.items()})
+    async with aclosing(_decoded(runtime, batches, topic, registry)) as records:
+        if request.flag("whole"):
+            return await _whole(records, request.integer("from"))
+        search = Search(given.get("q", ""), runtime.now)
+        reached = dict(origin)
+        found: list[dict[str, Any]] = []
+        undecoded = 0
+        has_more = False
         async for shown in records:
-            offsets[shown.record.partition] = shown.record.offset + 1
-            scanned, size, undecoded = (
-                scanned + 1,
-                size + len(shown.record.value or b""),
-                undecoded + bool(shown.problem),
-            )
-            if shown.contains(query):
-                found.append(_describe(shown))
-            exhausted = scanned >= SEARCH_RECORDS or size >= SEARCH_BYTES or runtime.now() > deadline
-            if len(found) == PAGE_SIZE or (query and exhausted):
-                remaining = sum(each.end - offsets[index] for index, each in consumer.ranges.items())
+            has_more = len(found) == PAGE_SIZE or search.is_exhausted
+            if has_more:
                 break
-    newer = ",".join(f"{index}={offset}" for index, offset in offsets.items() if offset) if remaining else None
-    return {"records": found, "scanned": scanned, "undecoded": undecoded, "remaining": remaining, "newer": newer}
+            record = shown.record
+            reached[record.partition] = record.offset + 1 if is_forward else record.offset
+            undecoded += bool(shown.problem)
+            if search.matches(record.key, record.headers, record.value):
+                found.append(_describe(shown))
+    first, end = (origin, reached) if is_forward else (reached, origin)
+    has_older = any(first[n] > each.start for n, each in bounds.items()) if is_forward else has_more
+    has_newer = has_more if is_forward else any(end[n] < each.end for n, each in bounds.items())
+    return {
+        "records": found,
+        "scanned": search.scanned,
+        "undecoded": undecoded,
+        "older": _cursor(first) if has_older else None,
+        "newer": _cursor(end) if has_newer else None,
+    }
 
 
-async def _latest(consumer: TopicConsumer) -> Batches:
-    latest: deque[TopicRecord] = deque(maxlen=PAGE_SIZE)
-    async with aclosing(consumer.batches(tail=False)) as batches:
+async def _locate(runtime: Runtime, consumer: TopicConsumer, text: str | None) -> dict[int, int]:
+    """Return each partition's offset for a start, or else its end. An offset outside a partition stands for its
+    nearer end, because partitions differ in length, and retention moves their starts."""
+    bounds = consumer.ranges
+    if not text:
+        return {index: each.end for index, each in bounds.items()}
+    starts = parse_start(text, runtime.wall_ms)
+    if not isinstance(starts, dict | SequenceId):
+        await consumer.seek(starts)
+        return {index: each.start for index, each in consumer.ranges.items()}
+    offsets = {}
+    for index, each in bounds.items():
+        start = starts.get(index) if isinstance(starts, dict) else starts
+        wanted = start.sequence_id if isinstance(start, SequenceId) else each.start
+        offsets[index] = min(max(wanted, each.start), each.end)
+    return offsets
+
+
+def _cursor(offsets: Mapping[int, int]) -> str:
+    return ",".join(f"{index}={offset}" for index, offset in offsets.items() if offset) or "earliest"
+
+
+async def _whole(records: AsyncGenerator[Shown, None], offset: int) -> dict[str, Any]:
+    shown = await anext(records, None)
+    if shown is None or shown.record.offset != offset:
+        raise IncorrectParameterError(GONE)
+    return {"records": [_describe(shown, is_whole=True)]}
+
+
+async def _backwards(namespace: Namespace, topic: Topic, ranges: Mapping[int, Offsets]) -> Batches:
+    indexes = {topic.stream(index): index for index in ranges}
+    async with aclosing(newest_first(namespace, {name: ranges[index] for name, index in indexes.items()})) as batches:
         async for batch in batches:
-            latest += batch
-    if latest:
-        yield [*reversed(latest)]
+            yield [
+                TopicRecord(indexes[name], r.sequence_id, shown_time(r), r.key, r.value, r.headers, r.schema)
+                for name, r in batch
+            ]
 
 
 async def _decoded(
@@ -82,25 +127,26 @@ async def _decoded(
             async for batch in batches:
                 display = display or await worker.submit(connect)
                 for shown in await worker.submit(display.show, batch):
-                    yield shown
+                    yield Shown(shown.record) if _is_number(shown) and display.failure is None else shown
     finally:
         await worker.close()
         if display is not None:
             display.close()
 
 
-def _describe(shown: Shown) -> dict[str, Any]:
-    record, time = shown.record, shown.record.timestamp
+def _is_number(shown: Shown) -> bool:
+    """Return whether an undecoded value is a 64-bit integer, which starts like one that names a schema."""
+    record = shown.record
+    return shown.problem is not None and record.schema is None and len(record.value or b"") == LONG_BYTES
+
+
+def _describe(shown: Shown, *, is_whole: bool = False) -> dict[str, Any]:
+    record = shown.record
     return {
         "partition": record.partition,
         "offset": str(record.offset),
-        "time_ms": time if time is not None and abs(time) < CLOCK_TXIDS.stop else None,
-        "key": preview(record.key),
-        "headers": [
-            [preview(name.encode(errors="replace")), preview(value)] for name, value in record.headers[:MAX_HEADERS]
-        ],
-        "more_headers": max(len(record.headers) - MAX_HEADERS, 0),
+        "time_ms": valid_time(record.timestamp),
         "summary": preview(record.value),
-        "value": formatted(record.value, VALUE_BYTES),
         "error": shown.problem,
+        **contents(record.key, record.headers, record.value, is_whole=is_whole),
     }

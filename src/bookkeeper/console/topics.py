@@ -1,184 +1,128 @@
-"""The Topics and Groups views. They read what brokers have stored, and need no running broker.
-
-Offsets, groups and lag need bookies. They fail separately, so that topics are shown while bookies are down.
-"""
+"""The Topics view. It reads what brokers have stored, and needs no running broker."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from .. import Namespace
-from ..errors import NamespaceNotBoundError
 from ..namespace.tools.management import topic_subscribers
 from ..namespace.tools.topic_details import main_settings, topic_acls
 from ..runtime.concurrency import concurrently
-from ..topics.catalog import Topics
-from ..topics.errors import GroupNotFoundError, TopicNotFoundError
-from ..topics.group_admin import summarize_groups
-from ..topics.groups import StoredGroup, read_groups
-from ..topics.members import read_brokers
-from ..topics.offsets import Progress, group_progress, partition_offsets, stream_offsets
-from ..topics.topic import OFFSETS_TOPIC, Topic
+from ..topics.errors import TopicNotFoundError
+from ..topics.topic import State, Topic
 from ..topics.transactions.blockages import find_blockages
-from ..topics.usage import topic_usage
 from ..web.messages import Request
-from . import topic_records
+from . import groups, topic_records
+from .census import Census
+from .listing import Listing, Row
+from .meter import StreamMeter
 from .monitor import Monitor
-from .streams import LISTING_PAUSE_FACTOR, PAGE_SIZE, Streams, page_of, part
+from .namespaces import Namespaces
+from .parts import part
+from .risk import health, ledgers_of
 
-PARTITIONS_PER_PAGE = 100
 RECORDS_SECONDS = 20.0
-MEASURE_SECONDS = 3.0
-MAX_GROUPS_AGE_SECONDS = 30.0
+RECORD_PARAMETERS = ("from", "before", "q")
+"""With one of these, a topic's page shows only records, and is not refreshed."""
 
 
 class TopicViews:
-    """Serves the Topics and Groups views for the configured namespaces."""
+    """Serves the list of topics, and the page of each."""
 
-    def __init__(self, monitor: Monitor, streams: Streams, registry: Mapping[str, str] | None = None) -> None:
+    def __init__(self, monitor: Monitor, namespaces: Namespaces, registry: Mapping[str, str] | None) -> None:
+        self._monitor = monitor
+        self._namespaces = namespaces
         self._registry = registry
-        self._now = monitor.runtime.now
-        self._streams = streams
-        self._groups: dict[Namespace, tuple[float, dict[str, StoredGroup]]] = {}
 
-    async def topics(self, request: Request) -> dict[str, Any]:
+    async def search(self, request: Request) -> dict[str, Any]:
         """Return a page of the topics whose name contains `q`."""
-        try:
-            namespace = await self._streams.namespace(request)
-        except NamespaceNotBoundError:
-            return {"namespaces": self._streams.allowed, "topics": [], "brokers": [], "next": None}
-        catalog, brokers = Topics(namespace), await read_brokers(namespace)
-        names, following = page_of(await catalog.names(), request)
-        stored = [topic for topic in (await catalog.stored()).values() if topic.name != OFFSETS_TOPIC]
-        led = Counter(leader for topic in stored for leader in topic.leaders)
-
-        async def records(topic: Topic) -> int:
-            return sum(end - start for start, end in await partition_offsets(namespace, topic))
-
-        async def row(topic: Topic) -> dict[str, Any]:
-            return {**_summary(topic, brokers), "records": await part(records(topic))}
-
+        listing = Listing.of(request, "name")
+        census = await self._namespaces.existing(request)
+        if census is None:
+            return {"namespaces": self._namespaces.allowed, "topics": listing.page([]), "brokers": []}
+        census.check_catalog()
+        page = listing.page(self._summary(census, topic) for topic in census.topics.values())
+        led = Counter(leader for topic in census.topics.values() for leader in topic.leaders)
+        brokers = sorted(census.brokers.values())
         return {
-            "namespaces": self._streams.allowed,
-            "topics": await concurrently(map(row, await catalog.find(names))),
-            "brokers": [
-                {"id": n, "address": node.address, "partitions": led[n]} for n, node in sorted(brokers.items())
-            ],
-            "next": following,
+            "namespaces": self._namespaces.allowed,
+            "topics": page,
+            "brokers": [{"id": node.id, "address": node.address, "partitions": led[node.id]} for node in brokers],
+            "census": census.show(name for row in page["rows"] for name in census.topics[row["name"]].streams),
         }
 
-    async def topic(self, request: Request) -> dict[str, Any]:
-        namespace, name = await self._streams.namespace(request), request.parameters.get("name", "")
-        topic, brokers = await Topics(namespace).get(name), await read_brokers(namespace)
+    async def detail(self, request: Request) -> dict[str, Any]:
+        census, name = await self._namespaces.requested(request), request.parameters.get("name", "")
+        namespace = census.namespace
+        topic = await census.catalog.get(name)
         if topic is None:
             raise TopicNotFoundError(f"there is no topic {name}")
-        start = max(request.integer("start"), 0)
-        stop = min(start + PARTITIONS_PER_PAGE, topic.partitions)
-
-        async def row(index: int) -> dict[str, Any]:
-            leader, stream = brokers.get(topic.leaders[index]), topic.stream(index)
-            offsets = await part(stream_offsets(namespace, stream))
-            return {"partition": index, "stream": stream, "leader": leader and leader.address, "offsets": offsets}
-
-        async def consumers() -> list[dict[str, Any]]:
-            groups = (await self._all_groups(namespace)).items()
-            reading = [(group_id, group) for group_id, group in groups if name in group.topics]
-            return await _group_rows(namespace, dict(reading[:PAGE_SIZE]), name)
-
+        records = part(topic_records.page(namespace, topic, request, self._registry), RECORDS_SECONDS)
+        if any(map(request.parameters.get, RECORD_PARAMETERS)):
+            return {"name": name, "page": await records}
         parts = {
-            "groups": part(consumers()),
-            "page": part(topic_records.page(namespace, topic, request, self._registry), RECORDS_SECONDS),
+            "page": records,
             "blockages": part(_blockages(namespace, topic)),
-            "bytes": part(_bytes(namespace, topic)),
             "settings": part(main_settings(namespace, topic)),
             "subscribers": part(_subscribers(namespace, name)),
             "acls": part(topic_acls(namespace, name)),
         }
-        results = await concurrently([*parts.values(), *map(row, range(start, stop))])
+        results = await concurrently(parts.values())
+        meters = census.meters_of(topic)
+        partitions = [self._partition(census, topic, index, meter) for index, meter in enumerate(meters)]
         return {
-            **_summary(topic, brokers),
-            "configs": sorted((key, value) for key, value in topic.configs.items() if value is not None),
-            "rows": results[len(parts) :],
-            **dict(zip(parts, results, strict=False)),
-            "next": str(stop) if stop < topic.partitions else None,
+            **self._summary(census, topic),
+            **dict(zip(parts, results, strict=True)),
+            **groups.listed(census, Listing.of(request, "-lag", "groups"), name),
+            "space": census.usage(name, meters).as_json(),
+            "rows": Listing.of(request, "partition", "partitions").page(partitions, ("stream", "leader")),
+            "history": [point._asdict() for point in census.history.get(name, ())],
+            "census": census.show(topic.streams),
         }
 
-    async def groups(self, request: Request) -> dict[str, Any]:
-        """Return a page of the consumer groups whose name contains `q`."""
-        try:
-            namespace = await self._streams.namespace(request)
-        except NamespaceNotBoundError:
-            return {"namespaces": self._streams.allowed, "groups": [], "next": None}
-        groups = await self._all_groups(namespace)
-        names, following = page_of(groups, request)
-        rows = await _group_rows(namespace, {name: groups[name] for name in names})
-        return {"namespaces": self._streams.allowed, "groups": rows, "next": following}
-
-    async def group(self, request: Request) -> dict[str, Any]:
-        namespace, name = await self._streams.namespace(request), request.parameters.get("name", "")
-        if (group := (await read_groups(namespace, name)).get(name)) is None:
-            raise GroupNotFoundError(f"there is no consumer group {name}")
-        result, start = await part(group_progress(namespace, group)), max(request.integer("start"), 0)
-        rows: list[Progress] = result.get("value", [])
-        shown = [
-            row._asdict() | {"member": row.member and f"{row.member.client_id} at {row.member.client_host}"}
-            for row in rows[start : start + PARTITIONS_PER_PAGE]
-        ]
+    def _summary(self, census: Census, topic: Topic) -> Row:
+        meters = census.meters_of(topic)
+        offline = len(topic.offline(census.brokers)) if census.swept_at is not None else None
         return {
-            "name": name,
-            "members": len(group.members),
-            "protocol": group.protocol,
-            "group_protocol": group.group_protocol,
-            "generation": group.generation,
-            "rebalanced_ms": group.time_ms or None,
-            "lag": result if "error" in result else {"value": sum(row.lag or 0 for row in rows)},
-            "uncommitted": sum(row.end - row.start for row in rows if row.committed is None),
-            "rows": result if "error" in result else {"value": shown},
-            "next": str(start + PARTITIONS_PER_PAGE) if len(rows) > start + PARTITIONS_PER_PAGE else None,
+            "name": topic.name,
+            "state": _state(topic, offline),
+            "partitions": topic.partitions,
+            "offline": offline,
+            "compaction": "enabled" if topic.compacts else "not enabled" if topic.awaits_compaction else None,
+            **census.totals(meters),
+            **census.largest_lag(topic.name),
+            **health(self._monitor, ledgers_of(meters)),
         }
 
-    async def _all_groups(self, namespace: Namespace) -> dict[str, StoredGroup]:
-        """Return all groups. Replaying their logs is costly, so the result is cached for a multiple of that time."""
-        if namespace not in self._groups or self._groups[namespace][0] < self._now():
-            started, groups = self._now(), await read_groups(namespace)
-            age = min(MAX_GROUPS_AGE_SECONDS, LISTING_PAUSE_FACTOR * (self._now() - started))
-            self._groups[namespace] = self._now() + age, groups
-        return self._groups[namespace][1]
+    def _partition(self, census: Census, topic: Topic, index: int, meter: StreamMeter) -> Row:
+        leader = census.brokers.get(topic.leaders[index])
+        return {
+            "partition": index,
+            "stream": meter.name,
+            "leader": leader and leader.address,
+            "start": meter.offsets and meter.offsets.start,
+            "end": meter.offsets and meter.offsets.end,
+            **census.totals([meter]),
+            **health(self._monitor, meter.ledger_ids),
+            "failure": meter.error,
+        }
 
 
-async def _bytes(namespace: Namespace, topic: Topic) -> dict[str, Any]:
-    return (await topic_usage(namespace, [topic], MEASURE_SECONDS))[0].as_json()
+def _state(topic: Topic, offline: int | None) -> str:
+    if topic.state is not State.READY:
+        return topic.state
+    if not topic.id:
+        return "unused"
+    if offline is None:
+        return "checking"
+    return "offline" if offline else "online"
 
 
 async def _blockages(namespace: Namespace, topic: Topic) -> list[dict[str, Any]]:
-    found = sorted(await find_blockages(namespace, topic.streams), key=lambda each: -each.records)
-    return [each._asdict() for each in found[:PARTITIONS_PER_PAGE]]
+    return [each._asdict() for each in await find_blockages(namespace, topic.streams)]
 
 
 async def _subscribers(namespace: Namespace, name: str) -> list[tuple[str, int]]:
     return [(who, len(partitions)) for who, partitions in (await topic_subscribers(namespace, name)).items()]
-
-
-def _summary(topic: Topic, brokers: Container[int]) -> dict[str, Any]:
-    return {
-        "name": topic.name,
-        "state": topic.state,
-        "listed": bool(topic.id),
-        "partitions": topic.partitions,
-        "offline": len(topic.offline(brokers)),
-        "compacted": topic.compacted,
-        "compaction": "enabled" if topic.compacts else "not enabled" if topic.awaits_compaction else None,
-    }
-
-
-async def _group_rows(
-    namespace: Namespace, groups: Mapping[str, StoredGroup], topic: str | None = None
-) -> list[dict[str, Any]]:
-    result = await part(summarize_groups(namespace, groups, topic))
-    known = {e.name: {"lag": {"value": e.lag}, "uncommitted": e.uncommitted} for e in result.get("value", ())}
-    return [
-        {"name": name, "members": len(group.members), "topics": group.topics, **known.get(name, {"lag": result})}
-        for name, group in groups.items()
-    ]

@@ -407,11 +407,12 @@ async def read_groups(namespace: Streams, group_id: str | None = None) -> dict[s
     streams = [] if topic is None else topic.streams
     if streams and group_id is not None:
         streams = [streams[partition_of_group(group_id, len(streams))]]
-    found = await concurrently(map(partial(_read_partition, namespace), streams))
+    found = await concurrently(map(partial(read_log, namespace), streams))
     return dict(sorted(item for groups in found for item in groups.items() if group_id in (None, item[0])))
 
 
-async def _read_partition(namespace: Streams, stream: str) -> dict[str, StoredGroup]:
+async def read_log(namespace: Streams, stream: str) -> dict[str, StoredGroup]:
+    """Return the groups in one partition of the offsets topic."""
     for _ in range(READ_ATTEMPTS - 1):
         try:
             return (await replay(namespace, stream, with_ids=False)).groups

@@ -137,6 +137,14 @@ async def partition_offsets(namespace: Streams, topic: Topic) -> list[Offsets]:
     return await gather_bounded(lambda stream: stream_offsets(namespace, stream), topic.streams, CONCURRENT_STREAMS)
 
 
+async def lag_of(
+    history: History, segments: Sequence[SegmentMetadata], offsets: Offsets, committed: CommittedOffset
+) -> Lag:
+    """Return a group's progress in a partition. Offsets that were used again after a restore count as unread."""
+    reused = await end_of_epoch(history, segments, committed.leader_epoch, MAX_EPOCH)
+    return Lag(committed.offset if reused is None else min(committed.offset, reused), *offsets)
+
+
 async def group_lag(namespace: Streams, group: StoredGroup) -> dict[TopicPartition, Lag]:
     """Return a consumer group's lag in each existing partition for which the group has committed an offset."""
     return (await groups_lag(namespace, {"": group}))[""]
@@ -173,10 +181,9 @@ async def groups_lag(
         with _noting_failure(key, failures):
             history = (await Stream.load(namespace.context, stream)).history
             segments = await history.with_sequence_ids(await history.ends())
-            start, end = await offsets_of(stream, history, segments)
+            offsets = await offsets_of(stream, history, segments)
             for group_id, committed in commits[key].items():
-                reused = await end_of_epoch(history, segments, committed.leader_epoch, MAX_EPOCH)
-                lags[group_id] = Lag(committed.offset if reused is None else min(committed.offset, reused), start, end)
+                lags[group_id] = await lag_of(history, segments, offsets, committed)
         return lags
 
     result: dict[str, dict[TopicPartition, Lag]] = {group_id: {} for group_id in groups}

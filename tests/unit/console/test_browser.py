@@ -48,7 +48,7 @@ async def test_an_operator_signs_in_browses_and_follows_an_incident(monitored, t
             await browser.click(name)
             await shows(html("payload") + r"\u001b", html("owner"), "billing")
             await browser.click("Space")
-            await shows("By size", name, "0 B")
+            await shows("Sizes before replication", name, "0 B")
 
         await browser.click("Ledgers")
         await shows("Any health")

@@ -1,11 +1,14 @@
 """`bookkeeper console` and `localbookie --console` as processes."""
 
 import asyncio
+import socket
 import sys
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, suppress
 
 import pytest
 
+from bookkeeper.console.service import ConsoleOptions
+from tests.support.browser import chromium
 from tests.support.monitored import fetch, view
 
 
@@ -37,3 +40,21 @@ async def test_both_commands_show_a_local_cluster_that_requires_tls(tmp_path):
             assert "<title>BookKeeper" in (await fetch(url)).text
             await view(f"{url}api/bookies", lambda data: data["bookies"][0]["disks"] and data["bookies"][0]["space"])
     assert "httpServerEnabled" not in conf.read_text()
+
+
+@pytest.mark.long
+async def test_a_new_local_cluster_needs_nothing_and_its_page_survives_a_restart(tmp_path):
+    start = "localbookie", "3", "--dir", tmp_path / "cluster", "--autorecovery", "--console"
+    async with chromium(tmp_path / "profile") as browser:
+        with ExitStack() as held:
+            with suppress(OSError):  # or another program has it
+                held.enter_context(socket.create_server(("127.0.0.1", ConsoleOptions().port)))
+            async with command(*start) as url:
+                await browser.open(url)
+                await browser.shows("Healthy", "Nothing needs to be done.", "rotating backups")
+                assert await browser.run("return document.querySelectorAll('.finding b').length") == 0
+        await browser.shows("Offline", "Showing data from")
+        assert "Nothing needs to be done" not in await browser.text()
+        async with command(*start) as again:
+            assert again == url
+            await browser.shows("none down", "3 of 3")

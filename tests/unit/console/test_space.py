@@ -19,10 +19,10 @@ async def test_a_subscriber_is_shown_with_the_bytes_that_it_holds(monitored, mon
     await node.reports("cluster_subscriber_held_bytes", size, topic="t", subscriber="audit")
     await node.reports("cluster_stream_bytes", 0, stream="empty", reason="live")
     url = await monitored.console()
-    rows = (await view(f"{url}api/space"))["rows"]
+    rows = (await view(f"{url}api/space"))["sizes"]["rows"]
     assert [(row["name"], row["total"], row["held_by"]) for row in rows] == [
-        ("t", size, {"audit": size}),
-        ("empty", 0, {}),
+        ("t", size, [["audit", size]]),
+        ("empty", 0, []),
     ]
     node.fill_disk()
     await view(f"{url}api/cluster", lambda data: "space-held" in findings(data))

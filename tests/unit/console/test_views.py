@@ -8,7 +8,7 @@ from bookkeeper import BookieGroups
 from bookkeeper.administration.admin import Admin
 from bookkeeper.bookie.host.health import Health
 from bookkeeper.config import ServerConfiguration
-from bookkeeper.console import ledger_index, monitor, traffic
+from bookkeeper.console import ledgers, monitor, traffic
 from bookkeeper.console.previews import preview
 from bookkeeper.console.scrape import ScrapeError, metrics_endpoint
 from bookkeeper.metadata.api import BookieServiceInfo, Endpoint
@@ -30,7 +30,7 @@ async def create_ledgers(client, ids):
 
 
 async def test_search_pages_through_exactly_the_matching_ledgers(monitored, monkeypatch):
-    monkeypatch.setattr(ledger_index, "MAX_CANDIDATES", 12)
+    monkeypatch.setattr(ledgers, "PAGE_SIZE", 8)
     await monitored.bookie("b1")
     client, ids = await monitored.client(), [*range(70), 2**63 - 1]
     await create_ledgers(client, ids)
@@ -45,13 +45,29 @@ async def test_search_pages_through_exactly_the_matching_ledgers(monitored, monk
         "q=0x11": lambda n: n == 17,
         "q=9999999999999999999": lambda n: False,
     }.items():
-        pages = [await view(f"{url}?{query}")]
-        while pages[-1]["next"]:
-            pages.append(await view(f"{url}?{query}&start={pages[-1]['next']}"))
-        assert [int(row["id"]) for page in pages for row in page["ledgers"]] == list(filter(matches, ids[::-1]))
+        pages = [(await view(f"{url}?{query}"))["ledgers"]]
+        while (start := pages[-1]["start"] + pages[-1]["size"]) < pages[-1]["total"]:
+            pages.append((await view(f"{url}?{query}&start={start}"))["ledgers"])
+        assert [int(row["id"]) for page in pages for row in page["rows"]] == list(filter(matches, ids[::-1]))
         assert "s3cret" not in str(pages)
     await create_ledgers(client, [500])
-    assert (await view(f"{url}?q=500"))["ledgers"][0]["id"] == "500"  # before the next scan
+    assert (await view(f"{url}?q=500"))["ledgers"]["rows"][0]["id"] == "500"  # before the next scan
+
+
+async def test_ledgers_are_sorted_across_pages(monitored):
+    client = await monitored.client()
+    lengths = {n: n * 37 % 101 for n in range(60)}
+    for n, length in lengths.items():
+        await client.context.driver.ledgers.create(n, LedgerMetadata(n, 1, 1, 1, {0: (f"b{n % 2}",)}).close(9, length))
+    url = f"{await monitored.console(interval=600)}api/ledgers"
+
+    async def ids(query):
+        return [int(row["id"]) for row in (await view(f"{url}?{query}"))["ledgers"]["rows"]]
+
+    smallest_first = sorted(lengths, key=lengths.get)
+    assert await ids("sort=-length") + await ids("sort=-length&start=50") == smallest_first[::-1]
+    assert await ids("sort=length&bookie=b1") == [n for n in smallest_first if n % 2]
+    assert await ids("sort=id&start=1000") == list(range(50, 60))  # the last page
 
 
 async def test_the_cost_of_a_page_does_not_grow_with_the_number_of_ledgers(monitored, monkeypatch):
@@ -111,7 +127,7 @@ async def test_fragments_name_only_the_bookies_that_hold_entries(monitored):
 async def test_a_stream_is_shown_without_disturbing_it_and_while_its_bookie_is_down(monitored):
     node = await monitored.bookie("b1")
     url, client = f"{await monitored.console()}api/", await monitored.client()
-    assert (await view(url + "streams"))["streams"] == []
+    assert (await view(url + "streams"))["streams"]["rows"] == []
     namespace = await open_namespace(
         "/streams", client=client, create=True, replication=Replication(1, 1, 1), client_id="app"
     )
@@ -128,20 +144,23 @@ async def test_a_stream_is_shown_without_disturbing_it_and_while_its_bookie_is_d
     async with namespace.open_writer("s/00") as writer:
         await writer.append(b"12")
         data = await view(stream, lambda data: values(data) == list(range(12, 2, -1)))
-        assert (data["owner"], [segment["records"] for segment in data["segments"]]) == ("app", [None, 12])
+        assert (data["owner"], [each["records"] for each in data["segments"]["rows"]]) == ("app", [None, 12])
         assert (await writer.append(b"13")).segment == 2  # not fenced
-    assert (await view(stream))["subscribers"]["value"]["slowest"][0]["lag"] == {"value": 10}
-    page = await view(url + "streams")
-    assert page["streams"][0]["lag"] == {"value": 10}
-    rest = await view(f"{url}streams?start={page['next']}")
-    assert [row["name"] for row in page["streams"] + rest["streams"]] == [f"s/{n:02}" for n in range(30)]
+    assert (await view(stream))["subscribers"]["value"]["rows"][0]["lag"] == {"value": 10}
+    page = await view(
+        url + "streams", lambda data: data["streams"]["total"] == 30 and data["streams"]["rows"][0]["lag"] == 10
+    )
+    rest = await view(f"{url}streams?start=25")
+    assert [row["name"] for row in page["streams"]["rows"] + rest["streams"]["rows"]] == [
+        f"s/{n:02}" for n in range(30)
+    ]
     await namespace.truncate("s/00", positions[10], force=True)
     assert values(await view(stream)) == [13, 12, 11, 10]
     assert values(await view(url + "stream?name=s/01")) == []
     await node.stop()
     data = await view(stream)
     assert data["latest"]["error"]
-    assert len(data["segments"]) == 2
+    assert data["segments"]["total"] == 2
 
 
 async def test_invalid_requests_get_an_explanation(monitored):
@@ -149,6 +168,7 @@ async def test_invalid_requests_get_an_explanation(monitored):
     url = f"{await monitored.console()}api/"
     await view(url + "cluster")
     invalid = ["ledger", "ledger?id=x", "ledgers?start=-1", "stream", "stream?name=../x", "streams?namespace=/other"]
+    invalid += ["ledgers?sort=password"]
     for status, paths in ((400, invalid), (404, ["ledger?id=1", "stream?name=none"])):
         for path in paths:
             response = await fetch(url + path)

@@ -16,7 +16,7 @@ function axisLimit(maximum) {
 function measuredRuns(points, key) {
   const runs = [[]];
   for (const point of points) {
-    if (key in point) runs.at(-1).push(point);
+    if (point[key] != null) runs.at(-1).push(point);
     else runs.push([]);
   }
   return runs.filter((run) => run.length);
@@ -25,7 +25,7 @@ function measuredRuns(points, key) {
 // `series` maps keys of the points to their labels.
 export function chart(title, points, series, format) {
   const keys = Object.keys(series);
-  const values = points.flatMap((point) => keys.filter((key) => key in point).map((key) => point[key]));
+  const values = points.flatMap((point) => keys.map((key) => point[key]).filter((value) => value != null));
   if (points.length < 2 || !values.length) return card(title, "", empty("No measurements"));
   const [start, end, limit] = [points[0].time, points.at(-1).time, axisLimit(Math.max(...values))];
   const x = (point) => LEFT + ((WIDTH - LEFT) * (point.time - start)) / (end - start || 1);

@@ -30,10 +30,24 @@ export function address(view, parameters = {}) {
   return `#${view}${query && "?"}${query}`;
 }
 
+export function route() {
+  const [name, query] = location.hash.slice(1).split(/\?(.*)/s);
+  return { name: name || "cluster", parameters: Object.fromEntries(new URLSearchParams(query)) };
+}
+
+// The current address with some parameters changed.
+export const here = (changes) => address(route().name, { ...route().parameters, ...changes });
+
+// Open an address. If it is the current one, read its view again.
+export function go(target) {
+  if (target === location.hash) dispatchEvent(new HashChangeEvent("hashchange"));
+  else location.hash = target;
+}
+
 const TONES = {
   good: ["healthy", "ok", "writable", "enabled"],
-  warning: ["warning", "read-only", "under-replicated", "last-copy", "disabled", "refilling"],
-  danger: ["danger", "down", "unresponsive", "disk hangs", "unreadable", "unrecoverable", "corrupt-metadata", "full", "offline"],
+  warning: ["warning", "read-only", "under-replicated", "last-copy", "disabled", "refilling", "outdated"],
+  danger: ["danger", "down", "unresponsive", "disk hangs", "unreadable", "unrecoverable", "corrupt-metadata", "full", "offline", "refused"],
   accent: ["open", "in_recovery", "auditor", "writing"],
 };
 const toneOf = (state) => Object.keys(TONES).find((tone) => TONES[tone].includes(state)) ?? "";
@@ -42,23 +56,21 @@ export const badge = (state, label = state.replace("_", " ")) => h(`span.badge.$
 export const link = (label, view, parameters) => attributes(h("a", label), { href: address(view, parameters) });
 export const muted = (...children) => h("span.muted", children);
 export const empty = (...children) => h("p.empty", children);
+export const claim = (text) => h("span.claim", text); // of health, which is hidden once the view is old
+export const sentence = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+export const withCommands = (text) => text.split("`").map((piece, index) => (index % 2 ? h("code", piece) : piece));
+export const part = (result, render) => ("error" in result ? h("span.error", result.error) : render(result.value));
+
+// A card's title identifies it from one refresh to the next.
 export const card = (title, note, ...children) =>
-  h("section.card", h("div.row.spread", h("h2", title), h("small.muted", note)), children);
+  attributes(h("section.card", h("div.row.spread", h("h2", title), h("small.muted", note)), children), { "data-key": title });
 export const tile = (label, value, note, tone = "") =>
-  h("div.card", muted(label), h(`strong.${tone}`, value), h("small.muted", note));
+  attributes(h("div.card", muted(label), h(`strong.${tone}`, value), h("small.muted", note)), { "data-key": `tile ${label}` });
 
 export function meter(fraction, tone) {
   const bar = h(`div.${tone}`);
   bar.style.width = `${100 * fraction}%`;
   return h("div.meter", bar);
-}
-
-// Columns are [title, row => content, optional class].
-export function table(rows, columns, ifEmpty = "None") {
-  if (!rows.length) return empty(ifEmpty);
-  const head = h("tr", columns.map(([title, , kind = ""]) => h(`th.${kind}`, title)));
-  const body = rows.map((row) => h("tr", columns.map(([, cell, kind = ""]) => h(`td.${kind}`, cell(row) ?? NONE))));
-  return h("div.scroll", h("table", h("thead", head), h("tbody", body)));
 }
 
 const optional = (format) => (value) => (value == null ? NONE : format(value));
@@ -78,10 +90,12 @@ export const duration = optional((seconds) => {
   const [size, unit] = [[86400, "days"], [3600, "h"], [60, "min"]].find(([size]) => seconds >= 2 * size) ?? [1, "s"];
   return `${Math.round(seconds / size)} ${unit}`;
 });
+export const ago = optional((ms) => `${duration(Math.max(Date.now() - ms, 0) / 1000)} ago`);
 
 // A preview of users' bytes.
 export function payload(preview) {
   if (!preview) return null;
-  const notes = [preview.hex && "hex", (preview.cut || !preview.size) && bytes(preview.size)].filter(Boolean);
+  const integer = preview.integer && `${preview.integer} as an integer`;
+  const notes = [preview.hex && "hex", integer, (preview.cut || !preview.size) && bytes(preview.size)].filter(Boolean);
   return [h("span.mono.payload", preview.text), preview.cut && "…", notes.length > 0 && muted(` (${notes.join(", ")})`)];
 }
