@@ -204,7 +204,7 @@ async def console(cluster, _=None):
     namespaces.start()
     async with asyncio.timeout(60):
         census = await namespaces.open(NAMESPACE)
-        while None in (monitor.scan.finished, monitor.stream_pass.finished, census.swept_at):
+        while None in (monitor.scan.finished, monitor.stream_pass.finished, census.checked_at):
             await asyncio.sleep(1)
     return found
 

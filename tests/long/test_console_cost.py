@@ -72,24 +72,27 @@ async def test_an_open_console_costs_the_servers_a_twentieth_of_a_core(tmp_path)
             for topic in TOPICS:
                 await namespace.topics.create(topic, 1)
         await asyncio.to_thread(fill, json.loads((tmp_path / "app.librdkafka.json").read_text()))
-        console, costs = Process(tmp_path / "console.log"), {}
+        console = Process(tmp_path / "console.log")
+        loads = {}
         try:
-            idle = await cores(node)
             console.spawn(*COMMAND, "console", "--port", 0, "--profile", tmp_path / "read.profile")
             await until(lambda: "console=" in console.output(), "the console's address")
             address, root = re.search(r"console=((http://\S+/)\?secret=\S+)", console.output()).groups()
             await browser.open(address)
             await browser.open(f"{root}#topics?sort=-name")
-            first_reading = await cores(node) - idle
+            first_reading = await cores(node)
             await browser.shows_rows(
                 "Topics", lambda rows: (rows[0]["Records/s"], rows[0]["Largest lag"]) == ("0", "2")
             )
             for page in PAGES:
                 await browser.open(f"{root}#{page}")
-                costs[page] = await cores(node) - idle
+                loads[page] = await cores(node)
                 await browser.shows("updated at")
+            await console.stop()
+            idle = await cores(node)  # measured last, because the servers stay busy for a while after the filling
         finally:
             await console.stop()
             signal_periodic_jobs(node, signal.SIGCONT)
-    print(f"idle: {idle:.3f} cores; first {SECONDS} s: {first_reading:.3f} more; then: {costs}")
+    costs = {page: round(load - idle, 4) for page, load in loads.items()}
+    print(f"idle: {idle:.3f} cores; first {SECONDS} s: {first_reading - idle:.3f} more; then: {costs}")
     assert max(costs.values()) < BUDGET_CORES, costs

@@ -54,8 +54,8 @@ async def view(url, condition=lambda _: True, **credentials):
 
     async def check():
         data = (await fetch(url, **credentials)).json
-        census = data.get("census", {"swept_age": 0, "unmeasured": 0})
-        is_read = None not in (data["status"]["scan_age"], census["swept_age"]) and not census["unmeasured"]
+        census = data.get("census", {"checked_age": 0, "unmeasured": 0})
+        is_read = None not in (data["status"]["scan_age"], census["checked_age"]) and not census["unmeasured"]
         return is_read and "error" not in data and condition(data) and data
 
     return await until(check, f"the condition on {url}", pause=0.1)

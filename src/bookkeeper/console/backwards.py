@@ -49,7 +49,8 @@ class _Window:
 
     async def _read(self, first: int) -> bool:
         """Read from `first` to the end of the range. Return False if the oldest records did not fit the budget."""
-        size, is_whole = 0, True
+        size = 0
+        is_whole = True
         opening = self._namespace.open_reader(
             self._stream, SequenceId(first), tail=False, skip_truncated=True, recover_abandoned=False
         )

@@ -1,6 +1,6 @@
 """The figures of all streams, topics and consumer groups of a namespace, kept up to date while a page is open.
 
-Lists are sorted by these figures, so no request reads more than its own page. A *sweep* checks each stream for new
+Lists are sorted by these figures, so no request reads more than its own page. A *round* checks each stream for new
 records (`meter`), measures those that need it, and then reads the groups. In that order a group that keeps up shows no
 lag, although the two are not read at the same moment.
 
@@ -28,7 +28,7 @@ from .lags import GroupLag, GroupLogs, PartitionLag, group_lag, total_lag
 from .meter import Partition, StreamMeter
 from .monitor import Monitor
 
-NEW_PER_SWEEP = 500
+NEW_PER_ROUND = 500
 """So that a large namespace shows its first figures within seconds."""
 MAX_ALLOWANCE = 2000.0
 ALLOWANCE_PER_INTERVAL = 1.0
@@ -44,7 +44,7 @@ MAX_CHART_POINTS = 250_000
 
 
 class Point(NamedTuple):
-    """A topic's figures after one sweep. None was not measured."""
+    """A topic's figures after one round. None was not measured."""
 
     time: int
     rate: float | None
@@ -68,10 +68,10 @@ class Census:
         self.groups: dict[str, GroupLag] = {}
         self.logs = GroupLogs(namespace)
         self.history: dict[str, deque[Point]] = {}
-        self.swept_at: float | None = None
+        self.checked_at: float | None = None
         self._monitor = monitor
         self._now = monitor.runtime.now
-        self._sweeps = pacing.Pace(monitor.runtime, monitor.interval, pacing.SWEEP)
+        self._rounds = pacing.Pace(monitor.runtime, monitor.interval, pacing.ROUND)
         self._listings = pacing.Pace(monitor.runtime, monitor.interval, pacing.NAMES)
         self._catalog_error: str | None = None
         self._listed: set[str] = set()
@@ -87,7 +87,7 @@ class Census:
         await gather_bounded(StreamMeter.close, self.meters.values(), AT_ONCE)
 
     async def step(self) -> None:
-        """Sweep if that is due."""
+        """Run a round if one is due."""
         if not self._monitor.is_viewed:
             self._is_continuous = False
             return
@@ -100,14 +100,14 @@ class Census:
         if self._listings.is_due():
             with self._listings.run():
                 self._listed = {name async for name in self.namespace.list(recursive=True)}
-        if self._sweeps.is_due(condition) or self._unmeasured():
-            with self._sweeps.run(condition):
+        if self._rounds.is_due(condition) or self._unmeasured():
+            with self._rounds.run(condition):
                 await self._read_catalog()
                 await gather_bounded(StreamMeter.check, self.meters.values(), AT_ONCE)
-                with self._sweeps.untimed():
-                    await self._measure([*self._unmeasured()[:NEW_PER_SWEEP], *self._changed(), *self._in_turn()])
+                with self._rounds.untimed():
+                    await self._measure([*self._unmeasured()[:NEW_PER_ROUND], *self._changed(), *self._in_turn()])
                 await self._read_groups()
-                self._finish_sweep()
+                self._finish_round()
 
     def check_catalog(self) -> None:
         """Raise `StreamMetadataError` if the topics and groups are missing because their records are damaged."""
@@ -120,13 +120,13 @@ class Census:
         self._shown.update(meter.name for meter in meters)
         times = [meter.measured_at for meter in meters if meter.measured_at is not None]
         return {
-            "swept_age": None if self.swept_at is None else self._now() - self.swept_at,
+            "checked_age": None if self.checked_at is None else self._now() - self.checked_at,
             "measured_age": self._now() - min(times) if times else None,
             "unmeasured": len(self._unmeasured()),
         }
 
     def meters_of(self, topic: Topic) -> list[StreamMeter]:
-        """Return the meter of each partition. That of a partition which no sweep has seen yet has no figures."""
+        """Return the meter of each partition. That of a partition which no round has seen yet has no figures."""
         return [self.meters.get(name) or StreamMeter(self.namespace, name) for name in topic.streams]
 
     def usage(self, name: str, meters: Sequence[StreamMeter]) -> Usage:
@@ -222,14 +222,14 @@ class Census:
                 totals = [total_lag(partitions), self._lags.get(topic)]
                 self._lags[topic] = max(filter(None, totals), key=lambda total: total["lag"] or 0)
 
-    def _finish_sweep(self) -> None:
+    def _finish_round(self) -> None:
         for meter in self.meters.values():
             meter.update_rate(is_continuous=self._is_continuous)
         if not self._is_continuous:
             for points in self.history.values():
                 points.append(Point(points[-1].time, None, None, None))  # a gap in the charts
         self._is_continuous = True
-        self.swept_at = self._now()
+        self.checked_at = self._now()
         offline = sum(len(topic.offline(self.brokers)) for topic in self.topics.values() if topic.id)
         self._monitor.offline_partitions[self.namespace.path] = offline
         time = self._monitor.runtime.wall_ms()

@@ -1,4 +1,4 @@
-"""The Groups view. It shows what brokers have stored, as of the last sweep of the census."""
+"""The Groups view. It shows what brokers have stored, as of the last round of the census."""
 
 from __future__ import annotations
 
@@ -34,7 +34,8 @@ def listed(census: Census, listing: Listing, topic: str | None = None) -> dict[s
 
 
 async def detail(namespaces: Namespaces, request: Request) -> dict[str, Any]:
-    census, name = await namespaces.requested(request), request.parameters.get("name", "")
+    census = await namespaces.requested(request)
+    name = request.parameters.get("name", "")
     census.check_catalog()
     group = census.groups.get(name)
     if group is None:
@@ -52,7 +53,7 @@ async def detail(namespaces: Namespaces, request: Request) -> dict[str, Any]:
 
 
 def _absence(census: Census, name: str) -> Exception:
-    if census.swept_at is None:
+    if census.checked_at is None:
         return ServiceUnavailable("the consumer groups have not been read yet")
     if (logs := census.group_logs) is not None and logs.partitions:
         log = logs.stream(partition_of_group(name, logs.partitions))

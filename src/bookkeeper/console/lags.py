@@ -62,7 +62,8 @@ class GroupLogs:
         replayed: dict[str, tuple[Offsets, dict[str, StoredGroup]]] = {}
 
         async def read_one(log: StreamMeter) -> None:
-            offsets, known = log.offsets, self._replayed.get(log.name)
+            offsets = log.offsets
+            known = self._replayed.get(log.name)
             if offsets is None:
                 errors[log.name] = log.error or "it has not been read yet"
             elif known is not None and known[0] == offsets and not log.is_outdated:

@@ -89,7 +89,8 @@ class StreamMeter:
         """The time and the end from which the next rate is computed."""
 
     async def close(self) -> None:
-        ledger, self._ledger = self._ledger, None
+        ledger = self._ledger
+        self._ledger = None
         if ledger is not None:
             await ledger.close()
 
@@ -122,25 +123,26 @@ class StreamMeter:
             await self._fail(error)
 
     async def check_users(self) -> None:
-        """Read the writer and the subscribers again, whose changes `check` does not notice."""
-        if self._stream is None:
+        """Read the writer and the subscribers again, whose changes `check` does not notice. Requests call this
+        concurrently with the other methods, so it leaves a failure to the next measurement."""
+        if self.outline is None:
             return
         try:
             async with asyncio.timeout(PART_TIMEOUT_SECONDS):
-                await self._read_users(self._stream)
-        except (BookKeeperError, OSError) as error:
-            await self._fail(error)
+                await self._read_users(await Stream.load(self._namespace.context, self.name))
+        except (BookKeeperError, OSError):
+            self.users = replace(self.users, lag=None)
+            self.is_outdated = True
 
     def update_rate(self, *, is_continuous: bool) -> None:
         """Compute the rate since the last call. After a break in the checks, an average would hide the present rate."""
-        before = self._sample
+        before = self._sample if is_continuous else None
         self.rate = None
-        if self.offsets is None or not is_continuous:
-            before = self._sample = None
-        if self.offsets is None or (before is not None and before[0] == self._read_at):
+        if self.offsets is None:
+            self._sample = None
             return
         self._sample = self._read_at, self.offsets.end
-        if before is None or self.offsets.end < before[1]:
+        if before is None or self._read_at == before[0] or self.offsets.end < before[1]:
             return
         seconds = self._read_at - before[0]
         self.rate = (self.offsets.end - before[1]) / seconds
@@ -164,7 +166,8 @@ class StreamMeter:
 
     async def _read_version(self, stream: Stream) -> Hashable:
         """Return a value that changes when a segment is started, completed, truncated or compacted."""
-        tree, paths = stream.context.tree, stream.paths
+        tree = stream.context.tree
+        paths = stream.paths
         nodes = await tree.get_many([paths.segments, paths.max_txid, paths.truncation(stream.records.incarnation)])
         replaced = await tree.children(paths.compaction) if self._is_compacted else None
         return tuple(node and node.write_id for node in nodes), replaced
@@ -250,11 +253,12 @@ class StreamMeter:
 
     async def _read_users(self, stream: Stream) -> None:
         assert self.outline is not None
-        self.users = await read_writer(stream, self.outline)
+        users = await read_writer(stream, self.outline)
         positions = await self._namespace.subscriptions(self.name).list()
         if positions and self.records is not None:
             slowest = min(position or EARLIEST for position in positions.values())
-            self.users = replace(self.users, lag=await count_records(stream.history, slowest, None))
+            users = replace(users, lag=await count_records(stream.history, slowest, None))
+        self.users = users
 
 
 def is_open(info: Outline) -> bool:

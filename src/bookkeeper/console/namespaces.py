@@ -49,7 +49,8 @@ class Namespaces:
         client = (await self._monitor.admin()).client
         async with self._opening:
             if where not in self.opened:
-                config, runtime = self._monitor.config.client_settings(), self._monitor.runtime
+                config = self._monitor.config.client_settings()
+                runtime = self._monitor.runtime
                 opening = open_namespace(where, client=client, config=config, runtime=runtime)
                 namespace = await self._held.enter_async_context(opening)
                 await namespace.context.start_archive_list()

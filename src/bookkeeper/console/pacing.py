@@ -38,7 +38,7 @@ STATUS = Share(120, longest_seconds=30)
 """The states of bookies and of autorecovery."""
 SCAN = Share(200, longest_seconds=1800, least_factor=20)
 """The inspections of all ledgers, and of all streams."""
-SWEEP = Share(60)
+ROUND = Share(60)
 """The check of all streams for new records, and of the consumer groups."""
 NAMES = Share(300)
 """The listing of all streams."""

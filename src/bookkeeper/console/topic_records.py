@@ -35,7 +35,8 @@ async def page(
     namespace: Namespace, topic: Topic, request: Request, registry: Mapping[str, str] | None
 ) -> dict[str, Any]:
     """Return a page of the records that contain `q`. With `whole`, return only the record at `from`, but all of it."""
-    runtime, given = namespace.context.runtime, request.parameters
+    runtime = namespace.context.runtime
+    given = request.parameters
     only = [request.integer("partition")] if given.get("partition") else None
     consumer = TopicConsumer(namespace, topic, only, recovers=False)
     await consumer.seek(EARLIEST)

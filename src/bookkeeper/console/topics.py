@@ -54,7 +54,8 @@ class TopicViews:
         }
 
     async def detail(self, request: Request) -> dict[str, Any]:
-        census, name = await self._namespaces.requested(request), request.parameters.get("name", "")
+        census = await self._namespaces.requested(request)
+        name = request.parameters.get("name", "")
         namespace = census.namespace
         topic = await census.catalog.get(name)
         if topic is None:
@@ -84,7 +85,7 @@ class TopicViews:
 
     def _summary(self, census: Census, topic: Topic) -> Row:
         meters = census.meters_of(topic)
-        offline = len(topic.offline(census.brokers)) if census.swept_at is not None else None
+        offline = len(topic.offline(census.brokers)) if census.checked_at is not None else None
         return {
             "name": topic.name,
             "state": _state(topic, offline),

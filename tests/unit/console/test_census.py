@@ -5,6 +5,7 @@ import pytest
 from bookkeeper import Position, Replication, open_namespace
 from bookkeeper.console import census, pacing
 from bookkeeper.console.meter import StreamMeter
+from bookkeeper.streams.catalog.paths import completed_name
 from bookkeeper.topics.catalog import Topics
 from bookkeeper.topics.usage import stream_usage
 from tests.support.monitored import fetch, view
@@ -102,6 +103,15 @@ async def test_changed_streams_beyond_the_allowance_are_shown_as_outdated(monito
         async with namespace.open_writer(name) as writer:
             await writer.append(b"x")
     await view(url, lambda data: sum(row["outdated"] for row in data["streams"]["rows"]) >= 3 and len(measured) == 7)
+
+
+async def test_a_stream_with_damaged_metadata_fails_only_its_row(monitored, namespace):
+    for name in "ab":
+        async with namespace.open_writer(name, create=True) as writer:
+            await writer.append(b"x")
+    await namespace.context.tree.write(namespace.context.logs.paths("a").segment(completed_name(1)), b"damaged")
+    rows = (await view(f"{await monitored.console()}api/streams"))["streams"]["rows"]
+    assert [(row["name"], row["records"], bool(row["failure"])) for row in rows] == [("a", None, True), ("b", 1, False)]
 
 
 async def test_a_damaged_topic_list_fails_only_the_pages_of_topics_and_groups(monitored, namespace):

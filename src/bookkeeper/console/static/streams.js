@@ -13,10 +13,10 @@ const STATE_TONES = { "open, no writer": "warning", "too few bookies to write": 
 // How old the figures of the census are.
 export function censusNote(census) {
   if (!census) return "";
-  if (census.swept_age == null) return "Measuring…";
-  const hasOlder = census.measured_age > census.swept_age + 1;
+  if (census.checked_age == null) return "Measuring…";
+  const hasOlder = census.measured_age > census.checked_age + 1;
   return [
-    `As of ${duration(census.swept_age)} ago`,
+    `As of ${duration(census.checked_age)} ago`,
     hasOlder && `last measured in full up to ${duration(census.measured_age)} ago`,
     census.unmeasured > 0 && `${counted(census.unmeasured, "stream")} not measured yet`,
   ].filter(Boolean).join("; ");
@@ -46,7 +46,7 @@ export const streams = (data) => [
     ["Largest lag", (s) => number(s.lag), "number", "lag"],
     ...ACTIVITY,
     ["Segments", (s) => number(s.segment_count), "number", "segment_count"],
-  ], data.census?.swept_age === null ? "Loading…" : withCommands("No streams. Create one with `bookkeeper stream create NAME`"))),
+  ], data.census?.checked_age === null ? "Loading…" : withCommands("No streams. Create one with `bookkeeper stream create NAME`"))),
 ];
 
 // Counting the open segment needs bookies. Without them, the metadata gives the completed segments.

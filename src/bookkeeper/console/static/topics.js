@@ -31,7 +31,7 @@ export const topics = (data) => [
     ["Partitions", (t) => number(t.partitions), "number", "partitions"],
     ...ACTIVITY,
     ["Largest lag", lag, "number", "lag"],
-  ], data.census?.swept_age === null ? "Loading…" : withCommands("No topics. Create one with `bookkeeper topic create NAME`"))),
+  ], data.census?.checked_age === null ? "Loading…" : withCommands("No topics. Create one with `bookkeeper topic create NAME`"))),
   muted(LAG_NOTE),
   card("Brokers", counted(data.brokers.length, "broker"), list("brokers", data.brokers, [
     ["Node id", (b) => b.id, "", "id"],
