@@ -1,6 +1,7 @@
 """Valid batches that few producers send, and the responses to retries (spec broker §3.1, §4)."""
 
 import asyncio
+import random
 import struct
 
 import google_crc32c
@@ -97,3 +98,11 @@ async def test_a_retry_is_acknowledged_with_the_stored_time_or_with_none(k):
     assert reported == [record.timestamp for record in await k.records()] * 2
     await k.restart()
     assert await reported_time(1) == -1
+
+
+@pytest.mark.parametrize("size", [0, 1, 65_536, 65_537, 300_000])
+def test_our_lz4_frames_are_portable_also_with_blocks_that_do_not_shrink(size):
+    data = (random.Random(1).randbytes(70_000) + b"text " * 50_000)[:size]
+    frame = lz4_frames.compress(data)
+    assert lz4_frames.is_portable(frame)
+    assert lz4.frame.decompress(frame, return_bytes_read=True) == (data, len(frame))

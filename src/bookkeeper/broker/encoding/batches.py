@@ -7,7 +7,6 @@ from io import BytesIO
 from typing import Any
 
 import cramjam
-import lz4.frame
 from isal import igzip
 
 from ...streams.formats import kafka_header, transcode
@@ -290,8 +289,8 @@ def compress(codec: int, records: bytes) -> bytes:
         return bytes(igzip.compress(records, 1, mtime=0))
     if codec == SNAPPY:
         return bytes(libraries.snappy.compress_raw(records))
-    if codec == LZ4:  # Java's consumer refuses linked blocks
-        return bytes(lz4.frame.compress(records, block_linked=False, store_size=False))
+    if codec == LZ4:
+        return lz4_frames.compress(records)
     if codec == ZSTD:
         return bytes(libraries.zstd.compress(records, level=1))
     return records

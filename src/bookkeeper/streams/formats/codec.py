@@ -7,13 +7,15 @@ which `entry` handles.
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import TypeVar
+from typing import Any, TypeVar
 
-import lz4.block
+import cramjam
 
 from ..errors import CorruptEntryError
 
 CODEC_BITS = 0x3
+
+_CRAMJAM: Any = cramjam  # its type hints lack the submodules
 
 Buffer = TypeVar("Buffer", bytes, memoryview)
 
@@ -33,9 +35,14 @@ class Compression(IntEnum):
     """LZ4 block format."""
 
 
+def lz4_block(data: bytes | memoryview) -> bytes:
+    """Compress data as one LZ4 block, without its size."""
+    return bytes(_CRAMJAM.lz4.compress_block(data, store_size=False))
+
+
 def pack(data: bytes | memoryview, compression: Compression) -> bytes | memoryview:
     """Compress encoded records for storage."""
-    return bytes(lz4.block.compress(data, store_size=False)) if compression is Compression.LZ4 else data
+    return lz4_block(data) if compression is Compression.LZ4 else data
 
 
 def unpack(stored: Buffer, flags: int, size: int, at: int) -> Buffer | bytes:
@@ -53,10 +60,11 @@ def unpack(stored: Buffer, flags: int, size: int, at: int) -> Buffer | bytes:
 
 
 def _decompress(block: bytes | memoryview, size: int, at: int) -> bytes:
+    data = bytearray(size)
     try:
-        data: bytes = lz4.block.decompress(block, uncompressed_size=size)
-    except lz4.block.LZ4BlockError:
+        length = _CRAMJAM.lz4.decompress_block_into(block, data, output_len=size)
+    except _CRAMJAM.DecompressionError:
         raise CorruptEntryError(f"the LZ4 block is damaged or does not fit into {size} bytes", at) from None
-    if len(data) != size:
-        raise CorruptEntryError(f"the LZ4 block holds {len(data)} bytes, expected {size}", at)
-    return data
+    if length != size:
+        raise CorruptEntryError(f"the LZ4 block holds {length} bytes, expected {size}", at)
+    return bytes(data)
