@@ -18,6 +18,7 @@ WORKERS ?= 4
 TESTS ?= not interop and not long
 PYTEST_ARGS ?=
 BASE ?= main
+DIST ?= dist
 PARALLEL = $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(PYTEST_ARGS)
 
 # pytest itself runs uncompiled, so that tests can patch internals; the programs that it starts run compiled.
@@ -122,8 +123,17 @@ setup: $(VENV)/.base ## create .venv with the package and the test dependencies 
 lock: python ### update constraints.txt to the newest versions that pyproject.toml allows
 	$(PYTHON) -m venv build/lock
 	build/lock/bin/pip install --quiet --upgrade uv
-	build/lock/bin/uv pip compile pyproject.toml --quiet --all-extras --group install --universal --python-version 3.11 --upgrade \
+	build/lock/bin/uv pip compile pyproject.toml --quiet --all-extras --group install --group wheel --universal --python-version 3.11 --upgrade \
 	  --no-annotate --custom-compile-command 'make lock' --output-file constraints.txt
+
+# auditwheel checks which system libraries the binaries need, and tags the wheel with the oldest Linux that has them.
+.PHONY: wheel
+wheel: python ## build a compiled wheel in dist, which installs without a compiler (PYTHON=python3; C compiler)
+	rm -rf build/wheel
+	$(PYTHON) -m venv build/wheel
+	build/wheel/bin/pip install --quiet --constraint constraints.txt auditwheel patchelf
+	BOOKKEEPER_COMPILED=1 build/wheel/bin/pip wheel --no-deps --wheel-dir build/wheel/unaudited .
+	PATH="$$PWD/build/wheel/bin:$$PATH" auditwheel repair --wheel-dir $(DIST) build/wheel/unaudited/*.whl
 
 .PHONY: clean
 clean: ## remove the virtual environment, caches and build output
@@ -226,10 +236,9 @@ ci: ci-setup ## the gate, which every commit must pass; .ci/run also installs it
 release: ### run or resume the release set, and only then build the commit's wheel in dist (about 9 hours; root on Debian)
 	@test -z "$$(git status --porcelain)" || { echo "a release is built from a commit: commit or remove your changes" >&2; exit 1; }
 	.ci/run --release
-	rm -rf build/wheel
-	git clone --quiet . build/wheel
-	$(PYTHON) -m venv build/wheel/.venv
-	build/wheel/.venv/bin/pip wheel --no-deps --wheel-dir dist ./build/wheel
+	rm -rf build/release
+	git clone --quiet . build/release
+	$(MAKE) -C build/release wheel DIST=$(abspath $(DIST))
 
 # --- Fault campaigns ---
 

@@ -98,18 +98,31 @@ def newest_python():
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory):
     directory = tmp_path_factory.mktemp("dist")
-    run(Environment(directory).python, "-m", "pip", "wheel", "--no-deps", "--wheel-dir", directory, ROOT)
+    run("make", "wheel", f"PYTHON={sys.executable}", f"DIST={directory}")
     (built,) = directory.glob("*.whl")
     return built
 
 
-def test_install_from_a_wheel(wheel, tmp_path):
-    environment = Environment(tmp_path)
-    assert f"-cp3{sys.version_info.minor}-" in wheel.name
-    environment.install(wheel, **NO_COMPILER)
-    environment.check_commands()
-    environment.install(f"{wheel}[broker]", "confluent-kafka", **NO_COMPILER)
+def check_without_a_compiler(wheel, environment):
+    """Only the environment's own programs are on PATH, and no dependency is built."""
+    assert "-manylinux" in wheel.name
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PATH", str(environment.python.parent))
+        environment.install("--only-binary", ":all:", wheel)
+        environment.check_commands()
+        environment.install("--only-binary", ":all:", f"{wheel}[broker]", "confluent-kafka")
     environment.check_quick_start()
+
+
+def test_install_from_a_wheel(wheel, tmp_path):
+    assert f"-cp3{sys.version_info.minor}-" in wheel.name
+    check_without_a_compiler(wheel, Environment(tmp_path))
+
+
+def test_a_wheel_for_the_newest_python_needs_no_compiler(tmp_path):
+    run("make", "wheel", f"PYTHON={newest_python()}", f"DIST={tmp_path}")
+    (built,) = tmp_path.glob("*.whl")
+    check_without_a_compiler(built, Environment(tmp_path, newest_python()))
 
 
 def test_broken_compiler_builds_a_pure_wheel(tmp_path):
