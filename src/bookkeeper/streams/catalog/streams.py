@@ -21,9 +21,6 @@ from .paths import LogPaths, check_layout, parse_allocation, parse_max_segment, 
 from .records import child_names
 from .retired_names import shows_retired
 
-NAMES_AT_ONCE = 1000
-"""A listing examines this many names of a directory before it yields the streams among and below them."""
-
 PARENTS_CHECKED = 200
 """Bounds the listings with which `Logs.parents` looks for nested streams."""
 
@@ -112,24 +109,27 @@ class Logs:
     async def names(self, prefix: str = "", *, recursive: bool = False) -> AsyncGenerator[str, None]:
         """Yield the names of the streams directly below `prefix` in ascending order; with `recursive`, of all below."""
         names = await self._names_below(prefix, fresh=True)
-        for start in range(0, len(names), NAMES_AT_ONCE):
-            some = names[start : start + NAMES_AT_ONCE]
-            if recursive:
-                some = await self._with_nested(some)
-            nodes = await self._tree.get_many([LogPaths(self._namespace, name).segments for name in some])
-            for name, node in zip(some, nodes, strict=True):
-                is_stream = node is not None  # a name without a segment list is only a directory
-                if is_stream:
-                    yield name
+        if not recursive:
+            for name in await self._streams_among(names):
+                yield name
+            return
+        for start in range(0, len(names), AT_ONCE):
+            for name in await self._streams_from(names[start : start + AT_ONCE]):
+                yield name
 
-    async def _with_nested(self, names: list[str]) -> list[str]:
-        """Return these names, each followed by all below it. Each level's listings share requests."""
+    async def _streams_from(self, names: list[str]) -> list[str]:
+        """Return the streams with these names and below them, each before those below it. Lists a level at a time."""
         found = []
         while names:
-            found += names
+            found += await self._streams_among(names)
             listings = await gather_bounded(partial(self._names_below, fresh=True), names, AT_ONCE)
             names = [name for listing in listings for name in listing]
         return sorted(found, key=lambda name: name.split("/"))
+
+    async def _streams_among(self, names: Sequence[str]) -> list[str]:
+        """Drop the names without a segment list, which are only directories."""
+        nodes = await self._tree.get_many([LogPaths(self._namespace, name).segments for name in names])
+        return [name for name, node in zip(names, nodes, strict=True) if node is not None]
 
     async def parents(self, prefix: str, streams: Sequence[str]) -> list[str]:
         """Return the names directly below `prefix` that act as directories, such as `orders` for `orders/eu`.
