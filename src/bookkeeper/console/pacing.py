@@ -42,7 +42,7 @@ ROUND = Share(60)
 """The check of all streams for new records, and of the consumer groups."""
 NAMES = Share(300)
 """The listing of all streams."""
-PAGE = Share(75, longest_seconds=30)
+PAGE = Share(200, longest_seconds=30)
 """The request with which a browser refreshes its page."""
 
 
