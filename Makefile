@@ -149,6 +149,14 @@ demo: compile ## ingest a file, kill a bookie and the writer, and verify the dat
 demo-heal: compile ### kill one bookie, wipe another, and watch autorecovery (FILE=...)
 	$(BIN)/bookkeeper demo-heal $${FILE:+"$$FILE"}
 
+$(VENV)/.broker: $(VENV)/.base
+	$(INSTALL) -e '.[broker]'
+	@touch $@
+
+.PHONY: demo-site
+demo-site: compile $(VENV)/.broker ### destroy a cluster during transactions, and recover it from its bucket
+	$(BIN)/bookkeeper demo-site
+
 $(VENV)/.spark: $(VENV)/.base
 	$(INSTALL) -e '.[spark,delta]'
 	@touch $@

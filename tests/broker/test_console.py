@@ -466,3 +466,10 @@ async def test_forms_and_lists_fit_and_an_impossible_date_is_refused(site, brows
         await browser.shows_rows(card, lambda rows: True)
         rightmost = "return Math.max(...[...document.querySelectorAll('td')].map(e => e.getBoundingClientRect().right))"
         assert await browser.run(rightmost) <= 375
+
+
+async def test_the_overview_has_the_age_of_the_recovery_point(site, browser):
+    await asyncio.to_thread(site.cluster.add_bucket)
+    await bookkeeper.Admin(site.namespace.client).tier.flush()
+    await browser.open(site.url)
+    await until(lambda: browser.run(r"return /Recovery point\s+\d.* old/.test(document.body.innerText)"), "its age")

@@ -79,12 +79,21 @@ function finding({ name, severity, what, advice }) {
     h("div", h("p", h(severity === "note" ? "span" : "b", sentence(what)), ledgers), advice && h("p.muted", withCommands(sentence(advice)))));
 }
 
+const STALE_POINT_SECONDS = 300;
+
+function recoveryPoint({ recovery_point_age_seconds: age, incomplete_ledgers: incomplete }) {
+  if (age == null) return badge("warning", "none");
+  const text = `${duration(age)} old${incomplete ? ", incomplete" : ""}`;
+  return incomplete || age > STALE_POINT_SECONDS ? badge("warning", text) : text;
+}
+
 function bucketCard(tier) {
   const size = (amount, ledgers) => (tier.is_complete ? `${bytes(amount)} in ${counted(ledgers, "ledger")}` : NONE);
   const ownership = tier.contested ? "contested" : tier.ownership;
   const facts = {
     Address: tier.url,
     Ownership: ownership === "owner" ? "this cluster" : badge("warning", ownership),
+    "Recovery point": recoveryPoint(tier),
     "In the bucket": size(tier.bucket_bytes, tier.uploaded_ledgers),
     "Cached on bookies": bytes(tier.cached_bytes),
     "Waiting for upload": size(tier.waiting_bytes, tier.waiting_ledgers),
