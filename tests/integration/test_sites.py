@@ -52,6 +52,7 @@ async def test_a_drill_stays_a_drill_and_a_recovered_site_restarts_with_its_own_
     (tmp_path / "own").mkdir()
     await command("metadata", "restore", tmp_path / "files/site.backup", "--uri", own_store)
     async with localbookie(tmp_path / "own"):
+        await command("metadata", "roll-forward", "--uri", own_store)
         await command("tier", "flush", "--uri", own_store)
         assert await read(own_store, later.id) == [b"at the new site"]
 

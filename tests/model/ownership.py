@@ -90,7 +90,7 @@ def _start(owner_class: type[Owner], number: int, call: str):
 
     async def run():
         claims = (await _stored_head()).head.position.generation + 1 if call == "claim" else None
-        return await owner._write_new_value(None, claims=claims)
+        return await owner._write_new_value(lambda same: same, claims=claims)
 
     return run()
 

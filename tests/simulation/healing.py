@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 from bookkeeper.autorecovery.daemon import AutoRecovery
@@ -11,7 +12,9 @@ from bookkeeper.autorecovery.mover import Mover
 from bookkeeper.client.client import BookKeeper
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.runtime import TaskScope
+from bookkeeper.sites.keeper import RecoveryPoints
 from bookkeeper.types import BookieId
+from tests.simulator.world.cluster import URI
 from tests.support import scrub
 
 from .scenario import Scenario
@@ -35,8 +38,8 @@ class Healer:
         runtime = self.s.cluster.client_runtime(self.name)
 
         async def begin() -> None:
-            driver = self.s.cluster.driver(self.name)
-            self.daemon = AutoRecovery(runtime, self.config, BookieId(f"{self.name}:0"), driver, client)
+            driver, points = self.s.cluster.driver(self.name), partial(RecoveryPoints, uri=URI)
+            self.daemon = AutoRecovery(runtime, self.config, BookieId(f"{self.name}:0"), driver, client, points)
             self.tasks = TaskScope(runtime, self.name)
             self.tasks.spawn(self.daemon.run(), name="autorecovery")
 

@@ -161,9 +161,11 @@ def test_locks_that_return_with_a_restored_store_do_not_stop_repair():
 
         s.begin("h", autorecovery())
         await s.cluster.stop_bookie("b1")
-        await s.until(lambda: len(s.cluster.store.records(Table.LOCKS)) == 3)  # they wait for a spare
-        snapshot = snapshot_with_sessions(s)
+        await s.until(lambda: len(s.cluster.store.records(Table.MARKS)) == 3)
         await s.start("b4")
+        s.cluster.machine("b4").stall(2)  # so that the copies to it wait, with their locks
+        await s.until(lambda: len(s.cluster.store.records(Table.LOCKS)) == 3)
+        snapshot = snapshot_with_sessions(s)
         await s.until(lambda: not s.cluster.store.records(Table.MARKS))
         await asyncio.sleep(30)
         assert len(sessions) == 1

@@ -106,6 +106,11 @@ READERS = {
     "bucket/owner.py": "when `head` was written, for `tier claim`",
     "autorecovery/tiering/switching.py": "compared with the time in `head`, to refuse a claim; the first sweep's time",
     "broker/apis/offsets.py": "which segments are past their local retention, for the earliest local offset",
+    "sites/backups.py": "as `administration/backup/operations.py`",
+    "sites/holds.py": "the time of a recovery point, for display and its age; what the point holds does not depend on it",
+    "sites/packing.py": "since when a ledger has entries in packs, for `sites/points.py`",
+    "sites/points.py": "the age of packed entries; a clock that jumps either way moves them early",
+    "sites/takeover.py": "compared with the time in `head`, which lengthens a watch of it; a lower bound of ledger ids",
     "streams/writing/sender.py": "when a segment was completed",
     "streams/writing/writer.py": "when a segment was completed, for display; a default txid, never a lower one",
 }

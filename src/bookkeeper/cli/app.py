@@ -98,7 +98,9 @@ SUBJECTS = {
             "rebalance", "rebalance", "Move data from full bookies to empty ones, or drain a bookie."
         ),
         "tier": CommandInfo(
-            "tier", "app", "Keep closed ledgers in object storage, so that the disks hold only recent data."
+            "tier",
+            "app",
+            "Keep history and recovery points in object storage, so that data outlives its disks and its site.",
         ),
         "losses": CommandInfo(
             "losses", "losses", "List the ledgers that cannot be recovered, and accept their losses."

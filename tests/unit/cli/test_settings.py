@@ -17,6 +17,7 @@ COMMANDS = {path: command for path, command in all_commands().items() if not has
 NO_SETTINGS = {
     "version",
     "metadata verify",
+    "tier recover",
     "localbookie",
     "demo",
     "demo-heal",

@@ -129,7 +129,7 @@ class TierConfig:
     """A counter that asks for a new backup and a cut at once."""
     flushed: int = 0
     """Its value before the backup of the last complete recovery point."""
-    access_ids: dict[str, int] = field(default_factory=dict)
+    access_ids: dict[str, int] = field(default_factory=dict, hash=False)
     """By path, the write id of each list of ACLs, users or quotas that the bucket has."""
     recovery: Recovery | None = None
     """Set from a start from the bucket until the next restore."""
