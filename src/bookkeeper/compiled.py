@@ -45,8 +45,11 @@ SOURCES = (
     "protocol/v2_bulk.py",
     "protocol/v3/bulk.py",
     "quorum/window.py",
+    "streams/formats/field_table.py",
+    "streams/formats/keyed_fields.py",
     "streams/formats/record_starts.py",
     "streams/formats/transcode.py",
+    "streams/formats/varints.py",
 )
 """The compiled modules. None may define a public class: compiled classes cannot be patched or subclassed."""
 

@@ -16,6 +16,7 @@ from bookkeeper.streams.formats.records import CONTROL, encode_record
 from bookkeeper.streams.retention.policies import StreamPolicy
 from bookkeeper.streams.stream import Stream
 from tests.simulator.workloads.broker.client import KafkaRecord, decode_batches, encode_batch, encode_records
+from tests.support.keyed_payloads import records_of
 
 from .rig import simulated
 from .test_backlog import compressed, events, fetch_bytes
@@ -59,7 +60,7 @@ async def native(k, name, *start):
 async def columns(k, name):
     found = decode_columns(await entries(k, f"{name}/0"), 0, enveloped=True)
     found = found.where(found.positions % 7 != 3)
-    fields = [each.to_pylist() for each in (found.payloads.array(), *split_keyed(found.payloads))]
+    fields = found.payloads.array().to_pylist(), records_of(split_keyed(found.payloads))
     return found.positions.tolist(), found.txids.tolist(), *fields
 
 
@@ -206,10 +207,14 @@ def test_columns_and_records_agree_on_damaged_entries_of_both_formats():
             return None
 
     rng, in_place = random.Random(1), []
-    records = [KafkaRecord(b"v", b"k", 9), KafkaRecord(None, b"", 3), KafkaRecord(b"", None, 12)]
+    records = [
+        KafkaRecord(b"v", b"k", 9, (("h", b"1"), ("", None))),
+        KafkaRecord(None, b"", 3),
+        KafkaRecord(b"", None, 12),
+    ]
     marker = encode_record(b"marker", 4, 7, CONTROL)
     whole = encode_batch_entry(marker, encode_batch(records), len(encode_records(records)), 0)
-    payloads = encode_keyed(b"v", b"k", (), 5), encode_keyed(None, b""), encode_keyed(b"v")
+    payloads = encode_keyed(b"v", b"k", [("h", b"")], 5), encode_keyed(None, b""), encode_keyed(b"v")
     ordinary = encode_entry(marker + b"".join(encode_record(each, 20, 11 + n) for n, each in enumerate(payloads)))
     assert len(by_columns([whole, ordinary, encode_entry(marker)])) == 6
     assert in_place == [True]

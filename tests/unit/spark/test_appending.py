@@ -12,7 +12,6 @@ from bookkeeper.errors import NotOwnerError, ServiceUnavailable, StreamNotFoundE
 from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.spark.errors import OptionError
 from bookkeeper.spark.writing.appending import TaskAppender
-from bookkeeper.spark.writing.record_fields import Fields
 from bookkeeper.spark.writing.sink_options import Delivery, SinkOptions
 from bookkeeper.spark.writing.tasks import Batch
 from bookkeeper.spark.writing.writers import plan
@@ -20,6 +19,7 @@ from bookkeeper.streams.errors import RecordTooLargeError, TxidOrderError
 from bookkeeper.streams.formats.keyed import Codec
 from bookkeeper.streams.writing.writer import StreamWriter
 from tests.support.fake_bookie import FakeCluster
+from tests.support.sink_fields import fields
 
 BATCH = Batch("sink", 7, "0a", "query", counted=True)
 
@@ -136,7 +136,7 @@ async def test_new_streams_have_keys_if_rows_do(namespace: Namespace) -> None:
     tasks = [TaskAppender(namespace, BATCH) for _ in range(2)]
 
     async def write(task: TaskAppender) -> None:
-        await task.add([("a", Fields("value", [b"v"], [b"k"]))])
+        await task.add([("a", fields([b"v"], [b"k"]))])
         await task.finish(0)
 
     await asyncio.gather(*map(write, tasks))
@@ -146,9 +146,9 @@ async def test_new_streams_have_keys_if_rows_do(namespace: Namespace) -> None:
 
 async def test_rows_can_supply_transaction_ids(namespace: Namespace) -> None:
     task = TaskAppender(namespace, BATCH)
-    await task.add([("a", Fields("value", [b"x", b"y"], txids=[5, 7]))])
+    await task.add([("a", fields([b"x", b"y"], txids=[5, 7]))])
     with pytest.raises(TxidOrderError, match="stream a, row 3 of the task: transaction id 6 comes after 7"):
-        await task.add([("a", Fields("value", [b"z"], txids=[6]))])
+        await task.add([("a", fields([b"z"], txids=[6]))])
     await task.finish(0)
     async with namespace.open_reader("a", tail=False) as reader:
         assert [record.txid async for record in reader] == [5, 7]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from dataclasses import replace
 from pathlib import Path
 
@@ -19,12 +20,18 @@ from bookkeeper.spark.archive.segment_file import archive, verify
 from bookkeeper.spark.errors import ArchiveError
 from bookkeeper.spark.jobs.offload_plan import deletion, wanted
 from bookkeeper.spark.streaming.archived_rows import ArchiveReader
+from bookkeeper.spark.streaming.partitions import SegmentSlice
+from bookkeeper.spark.streaming.record_columns import Columns
 from bookkeeper.spark.streaming.records import TYPES
 from bookkeeper.spark.streaming.stream_options import StreamOptions
+from bookkeeper.streams.archive import parquet
 from bookkeeper.streams.archive.parquet import COLUMNS, first_from
 from bookkeeper.streams.catalog.offloads import Offloaded
 from bookkeeper.streams.dlsn import DLSN
+from bookkeeper.streams.formats.columns import decode_columns
+from bookkeeper.streams.formats.records import decode_records, encode_records
 from bookkeeper.streams.formats.segment import SegmentMetadata
+from tests.support.keyed_payloads import random_payload
 
 SCHEMA = pa.schema([pa.field(name, TYPES[name][1]) for name in COLUMNS])
 
@@ -122,6 +129,28 @@ def test_the_rows_of_a_range(file: str, first: int, last: int, slot: int, stop: 
 def test_the_first_record_from_a_transaction_id_on(file: str, txid: int) -> None:
     expected = next((place for place in PLACES if 100 * place[0] + place[1] >= txid), None)
     assert first_from(file, len(PLACES), txid) == expected
+
+
+@pytest.mark.parametrize("chunk_rows", [7, 4096])
+def test_a_file_gives_back_any_payload_of_a_keyed_stream_in_whole_entries(tmp_path, monkeypatch, chunk_rows):
+    monkeypatch.setattr(parquet, "CHUNK_ROWS", chunk_rows)
+    rng, written, bodies, count = random.Random(chunk_rows), [], [], 0
+    for entry in range(30):
+        payloads = [random_payload(rng) for _ in range(rng.choice([1, 3, 20]))]
+        bodies.append(encode_records(payloads, [entry] * len(payloads), count + 1))
+        written.append((entry, decode_records(bodies[-1])))
+        count += len(payloads)
+    stored = segment(1, records=count, start_sequence_id=50)
+    part = SegmentSlice("s", stored, (0, 0), None, keyed=True)
+    columns = Columns(decode_columns(bodies, 0, enveloped=False), part, txid_as_timestamp=True)
+    rows = pa.record_batch({name: columns.column(name, TYPES[name][1]) for name in (*COLUMNS, "raw_payload")})
+    path = str(tmp_path / "1.parquet")
+    archive(fs.LocalFileSystem(), path, "this", rows.schema, [rows[:33], rows[33:]], count)
+    offloaded = replace(copy(stored), entries=30, rows=count, uri=path, sums=None)
+    for entry, slot in (0, 0), (9, 2), (29, 20):
+        expected = [(at, records.users(slot * (at == entry))) for at, records in written[entry:]]
+        found = [each for chunk in parquet.entries(offloaded, DLSN(1, entry, slot), keyed=True) for each in chunk]
+        assert found == [each for each in expected if each[1]]
 
 
 def test_a_file_must_be_what_was_written(file: str, tmp_path: Path) -> None:

@@ -18,9 +18,9 @@ from bookkeeper.spark.streaming.stream_options import StreamOptions
 from bookkeeper.spark.streaming.stream_planner import StreamPlanner
 from bookkeeper.spark.streaming.tasks import read_streams
 from bookkeeper.spark.writing.record_encoder import RecordEncoder
-from bookkeeper.spark.writing.record_fields import Fields
 from bookkeeper.streams.compaction import writing
 from bookkeeper.testing import EmbeddedCluster
+from tests.support.sink_fields import fields
 
 
 @pytest.fixture(scope="module")
@@ -142,9 +142,9 @@ def test_offload_and_rows_without_keys_are_refused(namespace, uri, tmp_path):
     reads = parse(uri).reads
     with namespace_session(reads.uri, reads.configuration(), reads.metadata_timeout) as here:
         encoder = RecordEncoder(here.client)
-        assert here.run(encoder.payloads("a", Fields("value", [b"v"], [b"k"])))
+        assert here.run(encoder.payloads("a", fields([b"v"], [b"k"])))
         with pytest.raises(OptionError, match="needs a key"):
-            here.run(encoder.payloads("a", Fields("value", [b"v", b"w"], [b"k", None])))
+            here.run(encoder.payloads("a", fields([b"v", b"w"], [b"k", None])))
 
 
 @pytest.mark.parametrize("replay", [False, True])

@@ -21,12 +21,13 @@ from bookkeeper.spark.writing.bodies import bodies, can_encode_in_bulk
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.errors import CorruptEntryError
 from bookkeeper.streams.formats.codec import Compression
-from bookkeeper.streams.formats.columns import Spans, decode_columns, join_keyed, split_keyed
+from bookkeeper.streams.formats.columns import Spans, decode_columns, split_keyed
 from bookkeeper.streams.formats.entry import decode_entry, encode_entry
 from bookkeeper.streams.formats.keyed import KeyedRecord, encode_keyed
 from bookkeeper.streams.formats.record_set import encode_set
 from bookkeeper.streams.formats.records import CONTROL, LARGEST_PAYLOAD, SET, encode_record, encode_records
 from bookkeeper.streams.formats.segment import TAGGED, SegmentMetadata
+from tests.support.keyed_payloads import records_of
 
 CHANCE = random.Random(20)
 EVEN = [CHANCE.randbytes(100) for _ in range(90)]
@@ -182,15 +183,10 @@ def test_keyed_columns_match_keyed_records(other):
     values, keys = (rng.choices([None, b"", b"x", bytes(200)], k=50) for _ in range(2))
     times = rng.choices([None, 0, -5, 1 << 62], k=50)
     payloads = list(map(encode_keyed, values, keys, [()] * 50, times))
-    assert join_keyed(pa.array(values)[1:], pa.array(keys)[1:], pa.array(times)[1:]).to_pylist() == payloads[1:]
     payloads[20:20] = other
-    columns = (column.to_pylist() for column in split_keyed(spans(payloads[1:])))
-    assert [
-        KeyedRecord(value, key, tuple(tuple(each.values()) for each in headers or ()), time)
-        for value, key, headers, time in zip(*columns, strict=True)
-    ] == list(map(KeyedRecord.decode, payloads[1:]))
+    assert records_of(split_keyed(spans(payloads[1:]))) == list(map(KeyedRecord.decode, payloads[1:]))
     for damaged in b"KV\1", b"KV\1\1\5abc", b"KV\1\4abc", b"KV\1\x08x":
-        assert [each[0].as_py() for each in split_keyed(spans([damaged, *payloads]))] == [damaged, None, None, None]
+        assert records_of(split_keyed(spans([damaged, *payloads])))[0] == KeyedRecord(damaged)
 
 
 def test_positions_carry_the_tag_of_their_segment() -> None:

@@ -13,17 +13,19 @@ from bookkeeper.namespace.namespace import Namespace
 from bookkeeper.spark.errors import JobError, OptionError
 from bookkeeper.spark.writing.committing import check, commit, end_runs
 from bookkeeper.spark.writing.fingerprint import fingerprint_of
-from bookkeeper.spark.writing.record_encoder import RecordEncoder
+from bookkeeper.spark.writing.record_encoder import RecordEncoder, keyed_payloads
 from bookkeeper.spark.writing.record_fields import Column, Fields, rows_of
 from bookkeeper.spark.writing.sink_options import Layout, SinkOptions, layout
 from bookkeeper.spark.writing.tasks import Batch, TaskResult, TaskWriter
 from bookkeeper.streams.catalog.staging import encode_run, load_run
 from bookkeeper.streams.errors import EpochConflictError, StagingLostError, TxidOrderError
 from bookkeeper.streams.formats.codec import Compression
+from bookkeeper.streams.formats.columns import HEADERS
 from bookkeeper.streams.formats.keyed import Codec, KeyedRecord
 from tests.support import sink
 from tests.support.fake_bookie import FakeCluster
 from tests.support.long_streams import data_ledgers
+from tests.support.sink_fields import fields
 
 BATCH = Batch("sink", 7, "0a", "query", counted=True)
 
@@ -177,7 +179,7 @@ async def test_supplied_transaction_ids_are_stored(namespace: Namespace) -> None
     for part in range(3):
         task = TaskWriter(namespace, BATCH)
         await task.begin()
-        await task.add([("a", Fields("value", [b"x", b"y"], txids=[10 * part, 10 * part + 1]))])
+        await task.add([("a", fields([b"x", b"y"], txids=[10 * part, 10 * part + 1]))])
         messages.append(await task.finish(part))
     await commit(namespace, 7, messages)
     async with namespace.open_reader("a", tail=False) as reader:
@@ -198,9 +200,9 @@ async def test_decreasing_transaction_ids_are_refused_with_their_row(
     namespace: Namespace, txids: list[int], why: str
 ) -> None:
     """Both within a task and relative to the stream's last record."""
-    await write(namespace, 0, ("a", Fields("value", [b"x"], txids=[3])))
+    await write(namespace, 0, ("a", fields([b"x"], txids=[3])))
     with pytest.raises(TxidOrderError, match=f"stream a, {why}"):
-        await write(namespace, 1, ("a", Fields("value", [b"x", b"y"], txids=txids)))
+        await write(namespace, 1, ("a", fields([b"x", b"y"], txids=txids)))
     assert await contents(namespace, "a") == [b"x"]
 
 
@@ -209,7 +211,7 @@ async def test_transaction_ids_must_not_decrease_across_partitions(namespace: Na
     for part, txid in enumerate((9, 5)):
         task = TaskWriter(namespace, BATCH)
         await task.begin()
-        await task.add([("a", Fields("value", [b"x"], txids=[txid]))])
+        await task.add([("a", fields([b"x"], txids=[txid]))])
         messages.append(await task.finish(part))
     with pytest.raises(TxidOrderError, match="begins with transaction id 5, and one before it ends with 9"):
         await commit(namespace, 7, messages)
@@ -217,34 +219,34 @@ async def test_transaction_ids_must_not_decrease_across_partitions(namespace: Na
 
 
 async def test_a_new_stream_has_keys_if_its_first_rows_do(namespace: Namespace) -> None:
-    keyed = Fields("value", [b"v", None], [b"k", b"gone"], [[("h", b"1")], ()], [5, None])
+    keyed = fields([b"v", None], [b"k", b"gone"], [[("h", b"1")], ()], [5, None])
     await namespace.create("empty")
     for epoch, name in enumerate(("a", "empty")):
-        await write(namespace, epoch, (name, keyed), ("nothing", Fields("value", [], [])))
+        await write(namespace, epoch, (name, keyed), ("nothing", fields([], [])))
         assert await namespace.codec(name) is Codec.KV1
         assert [KeyedRecord.decode(payload) for payload in await contents(namespace, name)] == [
             KeyedRecord(b"v", b"k", (("h", b"1"),), 5),
             KeyedRecord(None, b"gone"),
         ]
-    await write(namespace, 2, ("a", Fields("value", [b"KV\x01 a value that looks like one with a key"])))
+    await write(namespace, 2, ("a", fields([b"KV\x01 a value that looks like one with a key"])))
     last = (await contents(namespace, "a"))[-1]
     assert KeyedRecord.decode(last).value == b"KV\x01 a value that looks like one with a key"
     assert not await namespace.exists("nothing")
 
 
 async def test_an_unkeyed_stream_refuses_keys(namespace: Namespace) -> None:
-    await write(namespace, 0, ("a", Fields("value", [b"x"])))
-    await write(namespace, 1, ("a", Fields("value", [b"y"], [None], [()], [None])))
+    await write(namespace, 0, ("a", fields([b"x"])))
+    await write(namespace, 1, ("a", fields([b"y"], [None], [()], [None])))
     assert await contents(namespace, "a") == [b"x", b"y"]
     assert await namespace.codec("a") is Codec.RAW
-    for fields, why in (
-        (Fields("value", [b"x"], [b"k"]), "rows have a key"),
-        (Fields("value", [b"x"], None, [[("h", None)]]), "rows have a key"),
-        (Fields("value", [b"x"], None, None, [7]), "cannot store the column timestamp"),
-        (Fields("value", [b"x", None]), "1 rows have null for value"),
+    for given, why in (
+        (fields([b"x"], [b"k"]), "rows have a key"),
+        (fields([b"x"], None, [[("h", None)]]), "rows have a key"),
+        (fields([b"x"], None, None, [7]), "cannot store the column timestamp"),
+        (fields([b"x", None]), "1 rows have null for value"),
     ):
         with pytest.raises(OptionError, match=why):
-            await write(namespace, 2, ("a", fields))
+            await write(namespace, 2, ("a", given))
     assert len(await contents(namespace, "a")) == 2
 
 
@@ -316,6 +318,24 @@ async def test_bulk_encoding_matches_encoding_by_record(namespace: Namespace) ->
     missing = pa.record_batch([pa.array([b"x" * 100_000, None])], names=["payload"])
     with pytest.raises(OptionError, match="1 rows have null for payload"):
         await RecordEncoder(namespace).payloads("a", rows_of(missing, Layout("payload", None), "a")[0][1])
+
+
+def test_null_headers_are_dropped_and_a_header_needs_a_key() -> None:
+    def payloads(*headers):
+        rows = pa.record_batch({"value": [b"v"] * len(headers), "headers": pa.array(headers, HEADERS)})
+        ((_, found),) = rows_of(rows[1:], Layout("value", None, headers="headers"), "a")
+        return [KeyedRecord.decode(each).headers for each in keyed_payloads(found)]
+
+    one, gone = ("one", b"1"), ("gone", None)
+    assert payloads([(None, b"")], [None, one], None, [None], [], [gone, None, one]) == [
+        (one,),
+        (),
+        (),
+        (),
+        (gone, one),
+    ]
+    with pytest.raises(OptionError, match="a header of a row has no key"):
+        payloads([], [one, (None, b"")])
 
 
 def test_a_column_is_a_sequence() -> None:

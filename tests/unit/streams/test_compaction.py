@@ -39,7 +39,8 @@ from bookkeeper.streams.catalog.offloads import Offloaded
 from bookkeeper.streams.compaction import compactor, marking, writing
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.errors import CorruptEntryError, EndOfStreamError, TruncatedError
-from bookkeeper.streams.formats.keyed import MAGIC, KeyedRecord, is_tombstone, key_of
+from bookkeeper.streams.formats.keyed import KeyedRecord, is_tombstone
+from bookkeeper.streams.formats.keyed_fields import MAGIC, key_of
 from bookkeeper.streams.ledgers import StreamLedgers
 from bookkeeper.streams.reading.seek import position_of
 from bookkeeper.streams.stream import Stream

@@ -1,18 +1,26 @@
 """The decoders for Python, Fetch and Arrow give the same result for any payload and any hidden ranges."""
 
 import random
+from itertools import compress
 
 import pytest
 
 pytest.importorskip("pyarrow")
 
+import numpy as np
+import pyarrow as pa
+
+from bookkeeper import KeyedRecord
 from bookkeeper.broker.encoding.batches import build_batch
-from bookkeeper.streams.formats.columns import decode_columns, shown, split_keyed
-from bookkeeper.streams.formats.keyed import MAGIC, decode_keyed, encode_keyed, stamped_from
-from bookkeeper.streams.formats.records import decode_records, encode_record, encode_records
+from bookkeeper.streams.formats.columns import HEADERS, decode_columns, join_keyed, shown, split_keyed
+from bookkeeper.streams.formats.keyed import encode_keyed, is_tombstone
+from bookkeeper.streams.formats.keyed_fields import MAGIC, split_payloads, timestamps_of
+from bookkeeper.streams.formats.records import decode_records, encode_records
 from bookkeeper.streams.formats.transcode import RecordsBuilder
 from bookkeeper.streams.formats.visibility import Visibility
+from bookkeeper.streams.reading.records import DecodedRecord
 from tests.simulator.workloads.broker.client import decode_batches
+from tests.support.keyed_payloads import expected_record, random_payload, random_record, records_of
 
 WHOLE = [encode_keyed(b"v", key, headers, 7) for key in (None, b"key") for headers in ((), [("h", b"1")])]
 PAYLOADS = [
@@ -28,20 +36,39 @@ def fetched(body, bounds=()):
     return decode_batches(build_batch(builder, 0, 0, append_time=False))
 
 
-def test_malformed_payloads_are_split_alike():
-    for payload in PAYLOADS:
-        body, record = encode_record(payload, 1, 1), decode_keyed(payload)
-        kafka, arrow = fetched(body)[0], split_keyed(decode_columns([body], 0, enveloped=False).payloads)
-        assert (record.key, record.value) == (kafka.key, kafka.value), payload
-        assert (record.key, record.value) == (arrow.keys[0].as_py(), arrow.values[0].as_py()), payload
+@pytest.mark.parametrize("seed", range(3))
+def test_every_reader_splits_any_payload_as_the_format_says(seed):
+    rng = random.Random(seed)
+    payloads = [*PAYLOADS, *(random_payload(rng) for _ in range(600))]
+    expected = list(map(expected_record, payloads))
+    records = [DecodedRecord(each, 0, 0, 0, 0, 0) for each in payloads]
+    assert [KeyedRecord(each.value, each.key, each.headers, each.timestamp) for each in records] == expected
+    assert list(map(KeyedRecord, *split_payloads(payloads))) == expected
+    assert timestamps_of(payloads) == [each.event_ms for each in expected]
+    assert list(map(is_tombstone, payloads)) == [each.value is None and each.key is not None for each in expected]
+
+    body = encode_records(payloads, [1] * len(payloads), 1)
+    served = [(each.key, each.value, tuple(each.headers)) for each in fetched(body).values()]
+    assert served == [(each.key, each.value, each.headers) for each in expected]
+
+    spans = split_keyed(decode_columns([body], 0, enveloped=False).payloads)
+    assert records_of(spans) == expected
+    regular = [each.encode() == payload for each, payload in zip(expected, payloads, strict=True)]
+    assert (~spans.irregular()).tolist() == regular
+    assert spans.where(np.array(regular)).array().to_pylist() == list(compress(payloads, regular))
 
 
-@pytest.mark.parametrize("ms", [0, 7, 8, 1 << 70])
-def test_the_quick_filter_by_time_misses_no_record(ms):
-    times = [decode_keyed(each).event_ms for each in PAYLOADS]
-    for unstamped in (False, True):
-        wanted = {index for index, time in enumerate(times) if (unstamped if time is None else time >= ms)}
-        assert wanted <= set(stamped_from(PAYLOADS, ms, or_unstamped=unstamped))
+@pytest.mark.parametrize("count", [0, 1, 2, 300])
+def test_columns_are_joined_as_single_records_are_encoded(count):
+    rng = random.Random(count)
+    records = [random_record(rng) for _ in range(count + 1)]
+    joined = join_keyed(
+        values=pa.array([each.value for each in records], pa.binary())[1:],
+        keys=pa.array([each.key for each in records], pa.binary())[1:],
+        headers=pa.array([each.headers or rng.choice([None, ()]) for each in records], HEADERS)[1:],
+        times=pa.array([each.event_ms for each in records], pa.int64())[1:],
+    )
+    assert joined.to_pylist() == [each.encode() for each in records[1:]]
 
 
 def test_hidden_ranges_are_applied_alike():

@@ -7,7 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bookkeeper import CorruptEntryError, IncorrectParameterError, KeyedRecord
-from bookkeeper.streams.formats.keyed import MAGIC, encode_keyed
+from bookkeeper.streams.formats.keyed import encode_keyed
+from bookkeeper.streams.formats.keyed_fields import MAGIC
 
 RECORDS = st.builds(
     KeyedRecord,

@@ -6,7 +6,8 @@ from datetime import UTC, datetime
 import pytest
 
 from bookkeeper import KeyedRecord, MergingPolicy, StreamPolicy
-from bookkeeper.streams.formats.keyed import decode_keyed, time_range
+from bookkeeper.streams.formats.keyed import time_range
+from bookkeeper.streams.formats.keyed_fields import time_of
 from bookkeeper.streams.formats.segment import MAX_LEAD_MS
 from bookkeeper.streams.reading import times
 from bookkeeper.streams.stream import Stream
@@ -70,5 +71,5 @@ def test_the_range_of_a_batch_covers_its_timestamps(seed):
     ]
     for _ in range(2000):
         payloads = rng.choices([b"", b"KV", b"raw", *map(KeyedRecord.encode, records)], k=rng.randint(1, 3))
-        stamps = [ms for each in payloads if (ms := decode_keyed(each).event_ms) is not None]
+        stamps = [ms for each in payloads if (ms := time_of(each)) is not None]
         assert time_range(payloads) == ((min(stamps), max(stamps)) if stamps else None)

@@ -24,7 +24,7 @@ from librt.strings import (
 )
 from mypy_extensions import i8, i16, i32, i64
 
-from ...streams.formats.transcode import write_varint
+from ...streams.formats.varints import write_varint
 
 BOOL: Final = 0
 INT8: Final = 1

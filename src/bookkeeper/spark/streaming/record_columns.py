@@ -10,8 +10,7 @@ import numpy as np
 import pyarrow as pa
 
 from ...streams.formats import buffers
-from ...streams.formats.columns import KeyedColumns, RecordColumns, shown, split_keyed
-from ...streams.formats.keyed import decode_keyed
+from ...streams.formats.columns import KeyedSpans, RecordColumns, shown, split_keyed
 from .partitions import SegmentSlice
 from .subscription import topic_partition
 
@@ -57,13 +56,13 @@ class Columns:
         records, part, segment = self._records, self._part, self._segment
         match name:
             case "payload" | "value":
-                return self._keyed.values if part.keyed else records.payloads.array()
+                return self._keyed.values() if part.keyed else records.payloads.array()
             case "key":
-                return self._keyed.keys if part.keyed else pa.nulls(self.rows, kind)
+                return self._keyed.keys() if part.keyed else pa.nulls(self.rows, kind)
             case "headers":
-                return self._keyed.headers if part.keyed else pa.nulls(self.rows, kind)
+                return self._keyed.headers() if part.keyed else pa.nulls(self.rows, kind)
             case "raw_payload":
-                return pa.array(list(map(_unless_restorable, records.payloads.array().to_pylist())), kind)
+                return self._raw_payloads()
             case "stream" | "topic":
                 text = part.stream if name == "stream" else self._topic
                 return buffers.equal_parts(text.encode() * self.rows, self.rows).view(kind)
@@ -95,8 +94,16 @@ class Columns:
         return _Written(index + segment.number, np.array(members.ledger_ids, np.int64)[index], entries - starts[index])
 
     @cached_property
-    def _keyed(self) -> KeyedColumns:
+    def _keyed(self) -> KeyedSpans:
         return split_keyed(self._records.payloads)
+
+    def _raw_payloads(self) -> pa.Array:
+        """Return keyed records' original bytes for offloading, with null where the other columns can rebuild them."""
+        millis = buffers.unwrap(self._keyed.times(), np.int64)  # 0 without a timestamp
+        needed = self._keyed.irregular() | (millis < 0) | (millis > LATEST_MS)
+        if not needed.any():
+            return pa.nulls(self.rows, pa.binary())
+        return buffers.spread(self._records.payloads.where(needed).array(), needed)
 
     def _txids(self) -> buffers.Int64s:
         """Return the records' transaction ids, using the segment's first id as a minimum. Records from the Spark sink
@@ -106,7 +113,7 @@ class Columns:
     def _times(self, kind: pa.DataType, *, by_txid: bool) -> pa.Array:
         millis = self._txids() if by_txid else np.full(self.rows, -1, np.int64)
         if self._part.keyed:
-            own = self._keyed.times
+            own = self._keyed.times()
             millis = np.where(buffers.validity(own), buffers.unwrap(own, np.int64), millis)
         return buffers.wrap(millis * 1000, kind, (millis >= 0) & (millis <= LATEST_MS))
 
@@ -128,9 +135,3 @@ class Columns:
 def _from(records: RecordColumns, entry: int, slot: int) -> buffers.Mask:
     """Select the records at or after an entry and slot."""
     return np.where(records.entries == entry, records.slots >= slot, records.entries > entry)
-
-
-def _unless_restorable(payload: bytes) -> bytes | None:
-    """Return a keyed record's original bytes for offloading, or None if they can be rebuilt from its decoded fields."""
-    record = decode_keyed(payload)
-    return None if 0 <= (record.event_ms or 0) <= LATEST_MS and record.encode() == payload else payload

@@ -19,7 +19,6 @@ from ...topics.admission import Admission, Fault
 from ...topics.configs import largest_record
 from ...topics.topic import Topic
 from ..errors import OptionError
-from .bodies import lengths_of
 from .record_fields import Column, Fields
 
 
@@ -27,8 +26,8 @@ def summary_of(fields: Fields, payloads: Sequence[bytes], *, keyed: bool) -> Bat
     """Summarize encoded rows, without a Python object for each if they are in columns."""
     if not isinstance(payloads, Column):
         return summarize(payloads, keyed=keyed)
-    largest, times = int(lengths_of(payloads.array).max()), None
-    if keyed and isinstance(column := fields.times, Column) and column.array.null_count < len(column):
+    largest, times = int(buffers.lengths_of(payloads.array).max()), None
+    if keyed and (column := fields.times) is not None and column.array.null_count < len(column):
         millis = buffers.unwrap(column.array, np.int64)[buffers.validity(column.array)]
         times = int(millis.min()), int(millis.max())
     return BatchSummary(largest, largest, times)

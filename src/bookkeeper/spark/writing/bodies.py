@@ -13,7 +13,7 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from ...streams.formats import buffers
-from ...streams.formats.buffers import Int64s
+from ...streams.formats.buffers import lengths_of
 from ...streams.formats.columns import FIELDS
 from ...streams.formats.records import HEADER_SIZE, LARGEST_PAYLOAD
 from ...streams.publishing.drafts import UNSTAMPED
@@ -23,11 +23,6 @@ MIN_BULK_BYTES = 64 << 10
 
 _STEP = 1 << 16
 """The increment of a record header's first field, which holds its position in the segment, from record to record."""
-
-
-def lengths_of(values: pa.BinaryArray) -> Int64s:
-    """Return the size of each payload in bytes."""
-    return np.diff(buffers.bounds_of(values))
 
 
 def can_encode_in_bulk(values: pa.BinaryArray) -> bool:

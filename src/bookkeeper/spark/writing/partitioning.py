@@ -49,9 +49,8 @@ def murmur2(keys: pa.Array) -> npt.NDArray[np.uint32]:
 
 def partitions_of(fields: Fields, topic: Topic) -> buffers.Int64s:
     """Return each row's partition. Raises `OptionError` if a row names one that the topic does not have."""
-    assert isinstance(fields.values, Column)
     chosen = np.full(len(fields.values), -1, np.int64)
-    if isinstance(fields.keys, Column):
+    if fields.keys is not None:
         keys = fields.keys.array
         chosen = np.where(buffers.validity(keys), (murmur2(keys) & 0x7FFFFFFF) % topic.partitions, chosen)
     if isinstance(fields.partitions, Column):

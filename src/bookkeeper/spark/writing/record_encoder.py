@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Sequence
-from itertools import repeat
 
 import numpy as np
 
@@ -16,7 +15,6 @@ from ... import Codec, Namespace, SchemaError
 from ...streams.catalog.naming import stream_name
 from ...streams.formats import buffers
 from ...streams.formats.columns import join_keyed
-from ...streams.formats.keyed import encode_keyed
 from ...streams.retention.policies import decode_policy
 from ...streams.rows.types import DataType
 from ...streams.segments.windows import NEWEST
@@ -117,7 +115,7 @@ class RecordEncoder:
 
 
 def _check_times(stream: str, fields: Fields) -> None:
-    if isinstance(fields.times, Column):
+    if fields.times is not None:
         millis = buffers.unwrap(fields.times.array, np.int64)[buffers.validity(fields.times.array)]
         if ((millis < 0) | (millis > LATEST_MS)).any():
             raise OptionError(
@@ -127,38 +125,36 @@ def _check_times(stream: str, fields: Fields) -> None:
 
 
 def _lacks_keys(fields: Fields) -> bool:
-    keys = fields.keys
-    return bool(keys.array.null_count) if isinstance(keys, Column) else keys is None or None in keys
+    return fields.keys is None or bool(fields.keys.array.null_count)
 
 
 def keyed_payloads(fields: Fields) -> Sequence[bytes]:
     """Encode each value, with its key, headers and timestamp, as the payload of one stream record."""
-    columns = (fields.values, fields.keys, fields.times)
-    if fields.headers is None and all(isinstance(each, Column | None) for each in columns):
-        return Column(join_keyed(*(each.array if isinstance(each, Column) else None for each in columns)))
-    none, no_headers = repeat(None), repeat(())
-    keys, headers, times = fields.keys or none, fields.headers or no_headers, fields.times or none
-    return list(map(encode_keyed, fields.values, keys, headers, times))
+    keys, headers, times = (
+        None if each is None else each.array for each in (fields.keys, fields.headers, fields.times)
+    )
+    return Column(join_keyed(values=fields.values.array, keys=keys, headers=headers, times=times))
+
+
+def _has_any(column: Column | None) -> bool:
+    return column is not None and column.array.null_count < len(column)
 
 
 def unkeyed_payloads(stream: str, fields: Fields) -> Sequence[bytes]:
     """Return the payloads for an unkeyed stream. Raises `OptionError` for keys, headers, times or null values."""
-    if any(key is not None for key in fields.keys or ()) or any(fields.headers or ()):
+    has_headers = fields.headers is not None and buffers.lengths_of(fields.headers.array).any()
+    if _has_any(fields.keys) or has_headers:
         raise OptionError(
             f"stream {stream} has records without keys, but the rows have a key or headers: drop these "
             "columns, write to another stream, or set the codec kv1 with Namespace.set_policy"
         )
     if fields.row is not None and fields.times is not None:
         raise OptionError(f"timestampColumn needs a keyed stream; {_convert_hint(stream)}")
-    if any(time is not None for time in fields.times or ()):
+    if _has_any(fields.times):
         raise OptionError(f"stream {stream} cannot store the column timestamp: drop it, or {_convert_hint(stream)}")
-    if isinstance(fields.values, Column) and not fields.values.array.null_count:
-        return fields.values
-    values = [value for value in fields.values if value is not None]
-    if len(values) < len(fields.values):
-        missing = len(fields.values) - len(values)
+    if missing := fields.values.array.null_count:
         raise OptionError(f"{missing} rows have null for {fields.column}: only keyed streams accept null values")
-    return values
+    return fields.values
 
 
 def _convert_hint(stream: str) -> str:

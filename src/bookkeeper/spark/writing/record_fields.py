@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, tzinfo
 from typing import Any
@@ -12,7 +12,6 @@ import pyarrow as pa
 
 from ...streams.catalog.naming import stream_name
 from ...streams.formats import buffers
-from ...streams.formats.keyed import Headers
 from ...streams.rows.arrow import encode_rows
 from ...streams.rows.types import DataType
 from ...topics.topic import Topic
@@ -48,10 +47,11 @@ class Fields:
 
     column: str
     """The name of the value column, for error messages."""
-    values: Sequence[bytes | None]
-    keys: Sequence[bytes | None] | None = None
-    headers: Sequence[Headers] | None = None
-    times: Sequence[int | None] | None = None
+    values: Column
+    keys: Column | None = None
+    headers: Column | None = None
+    """Lists of structs with a `key` and a `value`."""
+    times: Column | None = None
     """Milliseconds since 1970."""
     txids: Sequence[int] | None = None
     """Transaction ids. None: records get theirs when they are published."""
@@ -66,7 +66,6 @@ class Fields:
 
     def encoded(self, row: DataType) -> Fields:
         """Return a copy with each row serialized to a payload, using the row schema `row`. Raises `SchemaError`."""
-        assert isinstance(self.values, Column)
         rows = self.values.array
         payloads = encode_rows(pa.RecordBatch.from_struct_array(rows.drop_null() if rows.null_count else rows), row)
         return replace(self, values=Column(buffers.spread(payloads, buffers.validity(rows))), row=row)
@@ -75,7 +74,7 @@ class Fields:
     def only_tombstones(self) -> bool:
         """Whether every record has a key and a null value."""
         keys, values = self.keys, self.values
-        if not (isinstance(keys, Column) and isinstance(values, Column)):
+        if keys is None:
             return False
         return bool(values.array.null_count == len(values) and not keys.array.null_count)
 
@@ -144,7 +143,7 @@ def _fields(batch: pa.RecordBatch, columns: Layout, zone: tzinfo) -> Fields:
         columns.payload or "row",
         Column(values),
         Column(_bytes(batch.column(columns.key))) if columns.key is not None else None,
-        list(map(_headers, batch.column(columns.headers).to_pylist())) if columns.headers is not None else None,
+        Column(_headers(batch.column(columns.headers))) if columns.headers is not None else None,
         times,
         batch.column(columns.txid).to_pylist() if columns.txid is not None else None,
         columns.row,
@@ -199,8 +198,14 @@ def _millis(column: pa.Array, zone: tzinfo) -> pa.Array:
     return column.cast(pa.timestamp("ms", tz="UTC"), safe=False).cast(pa.int64())
 
 
-def _headers(given: Iterable[Mapping[str, Any]] | None) -> Headers:
-    found = [(each["key"], each["value"]) for each in given or () if each is not None]
-    if any(name is None for name, _ in found):
+def _headers(lists: pa.Array) -> pa.Array:
+    """Drop the null elements of lists of headers. Raises `OptionError`."""
+    pairs = lists.flatten()
+    if pairs.null_count:
+        kept_before = buffers.offsets_of(buffers.validity(pairs))
+        offsets = kept_before[buffers.offsets_of(buffers.lengths_of(lists))]
+        pairs = pairs.drop_null()
+        lists = pa.ListArray.from_arrays(buffers.wrap(offsets), pairs)
+    if pairs.field("key").null_count:
         raise OptionError("a header of a row has no key")
-    return found
+    return lists

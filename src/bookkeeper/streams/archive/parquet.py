@@ -15,9 +15,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from itertools import groupby
+from itertools import groupby, pairwise
 from operator import itemgetter
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
@@ -25,7 +26,9 @@ from pyarrow import fs
 
 from ..catalog.offloads import Offloaded
 from ..dlsn import DLSN
-from ..formats.keyed import Codec, encode_keyed
+from ..formats import buffers
+from ..formats.columns import join_keyed
+from ..formats.keyed import Codec
 from ..formats.stored import StoredRecords
 from .contents import Contents
 from .errors import ArchiveError
@@ -44,8 +47,7 @@ CHUNK_ROWS = 4096
 CHUNK_BYTES = 4 << 20
 """Bounds of one decoding step, which holds the GIL. The size is estimated from the average record."""
 
-_NUMBERS = ("entry_id", "slot", "sequence_id", "txid")
-_Row = tuple[int, int, int, int, bytes]
+_READ = ("entry_id", "slot", "sequence_id", "txid", "payload", "key", "headers", "event_time", RAW_PAYLOAD)
 
 
 @contextmanager
@@ -104,14 +106,15 @@ def entries(
     if start.segment > copy.segment.number:
         return
     chunk: list[tuple[int, StoredRecords]] = []
-    count, step, base = 0, chunk_rows(copy), copy.segment.sequence_id - 1
-    for entry, rows in groupby(_rows(copy, start, keyed, setting), itemgetter(0)):
-        _, slots, sequence_ids, txids, payloads = zip(*rows, strict=True)
-        chunk.append((entry, StoredRecords(slots, None, [each - base for each in sequence_ids], txids, payloads)))
-        count += len(slots)
+    count = 0
+    step = chunk_rows(copy)
+    for entry, records in _whole_entries(_pieces(copy, start, keyed, setting)):
+        chunk.append((entry, records))
+        count += len(records)
         if count >= step:
             yield chunk
-            chunk, count = [], 0
+            chunk = []
+            count = 0
     if chunk:
         yield chunk
 
@@ -172,32 +175,46 @@ def chunk_rows(copy: Offloaded) -> int:
     return max(1, min(CHUNK_ROWS, CHUNK_BYTES * copy.rows // max(copy.bytes, 1)))
 
 
-def _rows(copy: Offloaded, start: DLSN, keyed: bool, setting: Setting | None) -> Iterator[_Row]:
+def _whole_entries(pieces: Iterator[tuple[int, StoredRecords]]) -> Iterator[tuple[int, StoredRecords]]:
+    """Join the pieces of each entry, which a file's batches and row groups may divide."""
+    for entry, group in groupby(pieces, itemgetter(0)):
+        yield entry, StoredRecords.joined([records for _, records in group])
+
+
+def _pieces(copy: Offloaded, start: DLSN, keyed: bool, setting: Setting | None) -> Iterator[tuple[int, StoredRecords]]:
     with open_copy(copy.uri, copy.rows, copy.sums, setting) as parquet:
         codec = parquet.metadata.metadata.get(CODEC)
         if codec is not None:
             keyed = codec == Codec.KV1.value.encode()
-        columns = [name for name in parquet.schema_arrow.names if name != ROW]
+        columns = [name for name in parquet.schema_arrow.names if name in _READ]
         for group in row_groups(parquet.metadata, start.entry, copy.entries - 1):
             for batch in parquet.iter_batches(chunk_rows(copy), [group], columns, use_threads=False):
-                if not batch.num_rows or batch.column("entry_id")[-1].as_py() < start.entry:
-                    continue
-                numbers = (batch.column(name).to_pylist() for name in _NUMBERS)
-                for row in zip(*numbers, _payloads(batch, keyed), strict=True):
-                    if row[:2] >= (start.entry, start.slot):
-                        yield row
+                entry_ids = buffers.unwrap(batch.column("entry_id"), np.int64)
+                slots = buffers.unwrap(batch.column("slot").cast(pa.int64()), np.int64)
+                is_earlier = np.where(entry_ids == start.entry, slots < start.slot, entry_ids < start.entry)
+                if not is_earlier.all():
+                    yield from _by_entry(batch[np.count_nonzero(is_earlier) :], copy.segment.sequence_id, keyed)
 
 
-def _payloads(batch: pa.RecordBatch, keyed: bool) -> list[bytes]:
+def _by_entry(batch: pa.RecordBatch, first_sequence_id: int, keyed: bool) -> Iterator[tuple[int, StoredRecords]]:
+    def numbers(name: str) -> buffers.Int64s:
+        return buffers.unwrap(batch.column(name).cast(pa.int64()), np.int64)
+
+    positions = numbers("sequence_id") - (first_sequence_id - 1)
+    payloads = _payloads(batch, keyed).to_pylist()
+    records = StoredRecords(numbers("slot").tolist(), None, positions.tolist(), numbers("txid").tolist(), payloads)
+    entry_ids = numbers("entry_id")
+    changes = np.flatnonzero(np.diff(entry_ids)) + 1
+    for first, stop in pairwise([0, *changes.tolist(), len(batch)]):
+        yield int(entry_ids[first]), records[first:stop]
+
+
+def _payloads(batch: pa.RecordBatch, keyed: bool) -> pa.Array:
     """Rebuild each record's original payload from the value, key, header and time columns of its Parquet row."""
     values = batch.column("payload")
     keys, headers, times = (batch.column(name) for name in ("key", "headers", "event_time"))
     if not keyed and not values.null_count and all(c.null_count == len(c) for c in (keys, headers, times)):
-        return list(values.to_pylist())
-    raws = batch.column(RAW_PAYLOAD) if RAW_PAYLOAD in batch.schema.names else pa.nulls(batch.num_rows)
-    millis = pc.divide(times.cast(pa.int64()), 1000)
-    columns = (column.to_pylist() for column in (raws, values, keys, headers, millis))
-    return [
-        encode_keyed(value, key, [(each["key"], each["value"]) for each in pairs or ()], ms) if raw is None else raw
-        for raw, value, key, pairs, ms in zip(*columns, strict=True)
-    ]
+        return values
+    millis = buffers.wrap(buffers.unwrap(times, np.int64) // 1000, valid=buffers.validity(times))
+    payloads = join_keyed(values=values, keys=keys, headers=headers, times=millis)
+    return pc.coalesce(batch.column(RAW_PAYLOAD), payloads) if RAW_PAYLOAD in batch.schema.names else payloads

@@ -13,7 +13,8 @@ from contextlib import aclosing
 from hashlib import sha256
 
 from ..formats.blocks import Block
-from ..formats.keyed import is_tombstone, key_of
+from ..formats.keyed import is_tombstone
+from ..formats.keyed_fields import key_of
 from ..formats.segment import SegmentMetadata
 from .source import Source
 

@@ -46,6 +46,15 @@ def spread(values: pa.Array, valid: Mask) -> pa.Array:
     return values.take(wrap(np.maximum(np.cumsum(valid) - 1, 0), valid=valid))
 
 
+def with_nulls(values: pa.Array, valid: Mask) -> pa.Array:
+    """Make the elements of a new, flat array null where `valid` is false."""
+    if valid.all():
+        return values
+    assert not values.offset
+    assert not values.null_count
+    return pa.Array.from_buffers(values.type, len(values), [bitmap(valid), *values.buffers()[1:]])
+
+
 def offsets_of(lengths: npt.NDArray[Any]) -> npt.NDArray[np.int32]:
     offsets = np.zeros(len(lengths) + 1, np.int64)
     np.cumsum(lengths, out=offsets[1:])
@@ -69,6 +78,18 @@ def bounds_of(array: pa.Array) -> Int64s:
     return np.frombuffer(array.buffers()[1], np.int32, len(array) + 1, 4 * array.offset).astype(np.int64)
 
 
+def lengths_of(array: pa.Array) -> Int64s:
+    """Return the length of each element of an Arrow binary, string, list or map array, with 0 for null."""
+    lengths = np.diff(bounds_of(array))
+    return lengths * validity(array) if array.null_count else lengths
+
+
+def bytes_of(data: Bytes) -> bytes:
+    """Return a buffer as `bytes`, for compiled code. This copies it unless it is a view of all of such an object."""
+    base: object = data.base
+    return base if isinstance(base, bytes) and len(base) == len(data) else data.tobytes()
+
+
 def data_of(array: pa.Array) -> Bytes:
     """Return the buffer that the offsets of a binary array refer to."""
     return np.frombuffer(array.buffers()[2] or b"", np.uint8)
@@ -84,6 +105,11 @@ def slices(data: Bytes, starts: Int64s, ends: Int64s) -> pa.Array:
     if len(lengths) and lengths[0] and (lengths == lengths[0]).all():
         return equal_parts(gather(data, starts, f"V{lengths[0]}").view(np.uint8), len(starts))
     return binary(data, bounds.astype(np.int32)).take(wrap(np.arange(1, len(bounds), 2)))
+
+
+def joined_runs(values: pa.Array, counts: Int64s) -> pa.Array:
+    """Concatenate consecutive binary values, `counts[n]` of them for element `n` of the result, without copying."""
+    return binary(data_of(values), bounds_of(values)[offsets_of(counts)].astype(np.int32))
 
 
 def gather(data: Bytes, starts: Int64s, dtype: npt.DTypeLike) -> npt.NDArray[Any]:

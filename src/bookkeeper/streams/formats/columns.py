@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import accumulate, count, pairwise
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -20,20 +20,20 @@ from . import buffers
 from .blocks import decode_addresses
 from .buffers import Bytes, Int64s, Mask
 from .entry import open_either, open_entry
+from .field_table import IRREGULAR, FieldTable
 from .kafka_batch import Batch
-from .keyed import _KEY, _LONGEST_VARINT, _NO_VALUE, _TIME, MAGIC, decode_keyed
+from .keyed_fields import HAS_HEADERS, HAS_KEY, HAS_TIME, MAGIC, NO_VALUE
 from .kinds import FLAGS
 from .record_starts import record_starts
 from .records import HEADER_SIZE, SET, decode_records, encode_record, leading_control_size
-from .transcode import FieldTable
 from .visibility import Visibility
 
 FIELDS = np.dtype([("meta", ">i8"), ("txid", ">i8"), ("length", ">i4")])
-ROW = np.dtype(
-    [(name, "<i8") for name in ("txid", "time", "entry", "position")]
-    + [(name, "<i4") for name in ("slot", "flags", "key_at", "key_size", "value_at", "value_size")]
-)
-"""A row of a `FieldTable`."""
+_RANGE = np.dtype([("at", "<i4"), ("size", "<i4")])
+PLACES = np.dtype([(name, "<i8") for name in ("txid", "entry", "position", "slot")])
+RANGES = np.dtype([("time", "<i8"), ("flags", "<i4"), ("header_count", "<i4"), ("key", _RANGE), ("value", _RANGE)])
+HEADER_RANGES = np.dtype([("name", _RANGE), ("content", _RANGE)])
+"""The rows of the three tables of a `FieldTable`. The size of a header's content is -1 for null."""
 HEADERS = pa.list_(pa.field("element", pa.struct([("key", pa.string()), ("value", pa.binary())])))
 
 
@@ -52,29 +52,62 @@ class Spans(NamedTuple):
 
 
 class KeyedSpans(NamedTuple):
-    """The fields of keyed records without headers. The flags of `kv1` tell which of them each record has."""
+    """The fields of keyed records as ranges of one buffer. Each method that returns a field copies only that one."""
 
-    flags: npt.NDArray[Any]
-    times: Int64s
-    keys: Spans
-    values: Spans
+    data: Bytes
+    ranges: npt.NDArray[np.void]
+    header_ranges: npt.NDArray[np.void]
+
+    @classmethod
+    def of(cls, data: Bytes, table: FieldTable) -> KeyedSpans:
+        ranges = np.frombuffer(table.ranges.getvalue(), RANGES)
+        return cls(data, ranges, np.frombuffer(table.header_ranges.getvalue(), HEADER_RANGES))
 
     def array(self) -> pa.Array:
-        """Return the payloads."""
-        found = self.columns()
-        return join_keyed(found.values, found.keys, found.times)
+        """Return the payloads, none of which may be irregular."""
+        assert not self.irregular().any()
+        return join_keyed(values=self.values(), keys=self.keys(), headers=self.headers(), times=self.times())
 
     def where(self, wanted: Mask) -> KeyedSpans:
-        return KeyedSpans(self.flags[wanted], self.times[wanted], self.keys.where(wanted), self.values.where(wanted))
+        header_ranges = self.header_ranges[np.repeat(wanted, self.ranges["header_count"])]
+        return KeyedSpans(self.data, self.ranges[wanted], header_ranges)
 
-    def columns(self) -> KeyedColumns:
-        timed, keyed, valued = self.flags & _TIME != 0, self.flags & _KEY != 0, self.flags & _NO_VALUE == 0
-        return KeyedColumns(
-            buffers.spread(self.values.where(valued).array(), valued),
-            buffers.spread(self.keys.where(keyed).array(), keyed),
-            pa.nulls(len(timed), HEADERS),
-            buffers.wrap(self.times, valid=timed),
-        )
+    def irregular(self) -> Mask:
+        """Select the payloads that encoding their fields would not reproduce."""
+        return self._flagged(IRREGULAR)
+
+    def values(self) -> pa.Array:
+        return self._bytes(self.ranges["value"], ~self._flagged(NO_VALUE))
+
+    def keys(self) -> pa.Array:
+        return self._bytes(self.ranges["key"], self._flagged(HAS_KEY))
+
+    def times(self) -> pa.Array:
+        """Return the timestamps, in milliseconds since 1970."""
+        return buffers.wrap(self.ranges["time"], valid=self._flagged(HAS_TIME))
+
+    def headers(self) -> pa.Array:
+        """Return lists of the type `HEADERS`, with null for a record without headers."""
+        if not len(self.header_ranges):
+            return pa.nulls(len(self.ranges), HEADERS)
+        counts = self.ranges["header_count"]
+        names = self.header_ranges["name"]
+        contents = self.header_ranges["content"]
+        fields = [
+            self._bytes(names, names["size"] >= 0).view(pa.string()),
+            self._bytes(contents, contents["size"] >= 0),
+        ]
+        pairs = pa.StructArray.from_arrays(fields, fields=list(HEADERS.value_type))
+        own = [buffers.bitmap(counts > 0), pa.py_buffer(buffers.offsets_of(counts))]
+        return pa.Array.from_buffers(HEADERS, len(counts), own, children=[pairs])
+
+    def _flagged(self, flag: int) -> Mask:
+        flagged: Mask = self.ranges["flags"] & flag != 0
+        return flagged
+
+    def _bytes(self, ranges: npt.NDArray[np.void], valid: Mask) -> pa.Array:
+        starts = ranges["at"].astype(np.int64)
+        return buffers.with_nulls(buffers.slices(self.data, starts, starts + np.maximum(ranges["size"], 0)), valid)
 
 
 class RecordColumns(NamedTuple):
@@ -91,15 +124,6 @@ class RecordColumns(NamedTuple):
         return RecordColumns(
             self.entries[wanted], self.slots[wanted], self.positions[wanted], self.txids[wanted], payloads
         )
-
-
-class KeyedColumns(NamedTuple):
-    values: pa.Array
-    keys: pa.Array
-    headers: pa.Array
-    """Null for a record without headers."""
-    times: pa.Array
-    """Milliseconds since 1970."""
 
 
 def decode_columns(entries: Sequence[bytes | memoryview], first: int, *, enveloped: bool) -> RecordColumns:
@@ -141,17 +165,11 @@ def _locate_fields(opened: Sequence[bytes | memoryview | Batch], first: int) -> 
             each.check_count(table.add_batch(start, end, entry, 1 if each.marker else 0, *each[3:]))
         else:
             table.add_body(start, end, entry)
-    data, rows = np.frombuffer(joined, np.uint8), np.frombuffer(table.rows.getvalue(), ROW)
-    if not len(rows):
+    places = np.frombuffer(table.places.getvalue(), PLACES)
+    if not len(places):
         raise ValueError("no records")
-
-    def column(name: str) -> Int64s:
-        return rows[name].astype(np.int64)
-
-    keys, values = column("key_at"), column("value_at")
-    spans = Spans(data, keys, keys + rows["key_size"]), Spans(data, values, values + rows["value_size"])
-    payloads = KeyedSpans(column("flags"), column("time"), *spans)
-    return RecordColumns(column("entry"), column("slot"), column("position"), column("txid"), payloads)
+    payloads = KeyedSpans.of(np.frombuffer(joined, np.uint8), table)
+    return RecordColumns(places["entry"], places["slot"], places["position"], places["txid"], payloads)
 
 
 def decode_block_columns(blocks: Sequence[bytes | memoryview]) -> RecordColumns:
@@ -173,49 +191,46 @@ def _without_sets(body: bytes) -> bytes:
     return b"".join(encode_record(each.payload, each.txid, each.position, each.flags) for each in decode_records(body))
 
 
-def split_keyed(payloads: Spans | KeyedSpans) -> KeyedColumns:
-    """Split the payloads of a keyed stream into value, key, header and time columns. A malformed one is a value."""
-    with suppress(ValueError, IndexError):
-        return (payloads if isinstance(payloads, KeyedSpans) else _split_without_headers(payloads)).columns()
-    records = list(map(decode_keyed, payloads.array().to_pylist()))
-    return KeyedColumns(
-        pa.array([each.value for each in records], pa.binary()),
-        pa.array([each.key for each in records], pa.binary()),
-        pa.array([list(each.headers) or None for each in records], HEADERS),
-        pa.array([each.event_ms for each in records], pa.int64()),
-    )
+def split_keyed(payloads: Spans | KeyedSpans) -> KeyedSpans:
+    """Locate the fields of the payloads of a keyed stream. A malformed one is a value."""
+    if isinstance(payloads, KeyedSpans):
+        return payloads
+    table = FieldTable(buffers.bytes_of(payloads.data))
+    table.add_payloads(payloads.starts.astype("<i8").tobytes(), payloads.ends.astype("<i8").tobytes())
+    return KeyedSpans.of(payloads.data, table)
 
 
-def _split_without_headers(payloads: Spans) -> KeyedSpans:
-    data, ends = payloads.data, payloads.ends
-    heads, at = buffers.gather(data, payloads.starts, ">i4"), payloads.starts + 4
-    if (heads & ~(_KEY | _TIME | _NO_VALUE) != int.from_bytes(MAGIC) << 8).any():
-        raise ValueError("headers, or no kv1 framing")
-    timed, keyed, valued = heads & _TIME != 0, heads & _KEY != 0, heads & _NO_VALUE == 0
-    times = np.zeros(len(at), np.int64)
-    times[timed] = buffers.gather(data, at[timed], ">i8")
-    at += 8 * timed
-    keys = at.copy()
-    lengths, keys[keyed] = buffers.read_varints(data, at[keyed])
-    if (keys - at > _LONGEST_VARINT).any():
-        raise ValueError("the length of a key is malformed")
-    at[keyed] = keys[keyed] + lengths.view(np.int64)
-    if (at != ends)[~valued].any():
-        raise ValueError("a tombstone has a value")
-    return KeyedSpans(heads, times, Spans(data, keys, at), Spans(data, at, ends))
-
-
-def join_keyed(values: pa.Array, keys: pa.Array | None, times: pa.Array | None) -> pa.Array:
-    """Encode value, key and time columns as the payloads of a keyed stream, without headers."""
-    flags, parts = ~buffers.validity(values) * _NO_VALUE, []
+def join_keyed(
+    *, values: pa.Array, keys: pa.Array | None, headers: pa.Array | None, times: pa.Array | None
+) -> pa.Array:
+    """Encode columns as the payloads of a keyed stream. No header, and no header's name, may be null."""
+    flags = ~buffers.validity(values) * NO_VALUE
+    parts = []
     if times is not None:
         timed = buffers.validity(times)
         stored = buffers.unwrap(times, np.int64)[timed].astype(">i8")
         parts.append(buffers.spread(buffers.equal_parts(stored.view(np.uint8), len(stored)), timed))
-        flags |= timed * _TIME
+        flags |= timed * HAS_TIME
     if keys is not None:
         keyed = buffers.validity(keys)
-        lengths = np.diff(buffers.bounds_of(keys))[keyed].view(np.uint64)
-        parts += buffers.spread(buffers.write_varints(lengths), keyed), keys
-        flags |= keyed * _KEY
+        parts += _varints(buffers.lengths_of(keys), keyed), keys
+        flags |= keyed * HAS_KEY
+    if headers is not None and headers.null_count < len(headers):
+        counts = buffers.lengths_of(headers)
+        parts += _varints(counts, counts > 0), buffers.joined_runs(_encoded_headers(headers.flatten()), counts)
+        flags |= (counts > 0) * HAS_HEADERS
     return buffers.join([MAGIC, buffers.equal_parts(flags.astype(np.uint8), len(values)), *parts, values], len(values))
+
+
+def _encoded_headers(pairs: pa.StructArray) -> pa.Array:
+    names = pairs.field("key").cast(pa.binary())
+    contents = pairs.field("value").cast(pa.binary())
+    assert not pairs.null_count
+    assert not names.null_count
+    name_sizes = buffers.write_varints(buffers.lengths_of(names).view(np.uint64))
+    content_sizes = buffers.write_varints((buffers.lengths_of(contents) + buffers.validity(contents)).view(np.uint64))
+    return buffers.join([name_sizes, names, content_sizes, contents], len(pairs))
+
+
+def _varints(numbers: Int64s, wanted: Mask) -> pa.Array:
+    return buffers.spread(buffers.write_varints(numbers[wanted].view(np.uint64)), wanted)

@@ -12,7 +12,7 @@ A record of a stream is bytes. Where the stream's policy has the codec `kv1`, th
     ...     ...     the value: what is left
 
 Varints have seven bits per byte, lowest first. A record without the three magic bytes, such as one written before the
-codec was set, is all value. Readers treat a malformed one in the same way.
+codec was set, is all value. Readers treat a malformed one in the same way. `keyed_fields` has the parser.
 """
 
 from __future__ import annotations
@@ -25,17 +25,25 @@ from struct import Struct
 from ...errors import IncorrectParameterError
 from ...protocol import protobuf
 from ..errors import CorruptEntryError
+from .keyed_fields import (
+    HAS_HEADERS,
+    HAS_KEY,
+    HAS_TIME,
+    KNOWN_FLAGS,
+    MAGIC,
+    NO_VALUE,
+    key_of,
+    strict_fields_of,
+    value_of,
+)
 
-MAGIC = b"KV\x01"
-_KEY, _HEADERS, _TIME, _NO_VALUE = 1, 2, 4, 8
-_KNOWN = _KEY | _HEADERS | _TIME | _NO_VALUE
 _MILLISECONDS = Struct(">q")
 _HEAD = len(MAGIC) + 1
-_LONGEST_VARINT = 5
-_KEY_OFFSETS = {MAGIC + bytes((_KEY,)): _HEAD, MAGIC + bytes((_KEY | _TIME,)): _HEAD + _MILLISECONDS.size}
-_TOMBSTONES = frozenset(MAGIC + bytes((_KEY | _NO_VALUE | more,)) for more in (0, _TIME, _HEADERS, _TIME | _HEADERS))
-_TIME_ONLY, _TIME_AND_KEY = MAGIC + bytes((_TIME,)), MAGIC + bytes((_TIME | _KEY,))
-_STAMPED = frozenset(MAGIC + bytes((flags,)) for flags in range(_KNOWN + 1) if flags & _TIME)
+_TOMBSTONES = frozenset(
+    MAGIC + bytes((HAS_KEY | NO_VALUE | more,)) for more in (0, HAS_TIME, HAS_HEADERS, HAS_TIME | HAS_HEADERS)
+)
+_TIME_ONLY = MAGIC + bytes((HAS_TIME,))
+_STAMPED = frozenset(MAGIC + bytes((flags,)) for flags in range(KNOWN_FLAGS + 1) if flags & HAS_TIME)
 
 Headers = Sequence[tuple[str, bytes | None]]
 """Names, which may occur more than once, and values."""
@@ -77,11 +85,9 @@ class KeyedRecord:
     def decode(cls, payload: bytes) -> KeyedRecord:
         """Split a payload into value, key, headers and timestamp. A payload that is not in the keyed format becomes the
         value unchanged. Raises `CorruptEntryError`."""
-        if not payload.startswith(MAGIC):
-            return cls(payload)
         try:
-            return _decode(payload)
-        except (ValueError, IndexError) as error:
+            return cls(*strict_fields_of(payload))
+        except ValueError as error:
             raise CorruptEntryError(f"malformed keyed record: {error}", _HEAD) from None
 
 
@@ -94,46 +100,29 @@ def encode_keyed(
     if event_ms is not None:
         if not -(1 << 63) <= event_ms < 1 << 63:
             raise IncorrectParameterError(f"{event_ms} ms is out of range for a timestamp")
-        flags |= _TIME
+        flags |= HAS_TIME
         parts.append(_MILLISECONDS.pack(event_ms))
     if key is not None:
-        flags |= _KEY
+        flags |= HAS_KEY
         parts += protobuf.varint(len(key)), key
     if headers:
-        flags |= _HEADERS
+        flags |= HAS_HEADERS
         parts.append(protobuf.varint(len(headers)))
         for name, content in headers:
             text = name.encode()
             parts += protobuf.varint(len(text)), text
             parts += (b"\0",) if content is None else (protobuf.varint(len(content) + 1), content)
     if value is None:
-        flags |= _NO_VALUE
+        flags |= NO_VALUE
     else:
         parts.append(value)
     parts[0] = MAGIC + bytes((flags,))
     return b"".join(parts)
 
 
-def decode_keyed(payload: bytes) -> KeyedRecord:
-    """Split a payload as readers do: one that is malformed is a plain value."""
-    try:
-        return _decode(payload) if payload.startswith(MAGIC) else KeyedRecord(payload)
-    except (ValueError, IndexError):
-        return KeyedRecord(payload)
-
-
 def is_encoded(payload: bytes) -> bool:
     """Return whether the readers of a keyed stream take a payload for anything but a plain value."""
-    return payload.startswith(MAGIC) and decode_keyed(payload).value != payload
-
-
-def stamped_from(payloads: Sequence[bytes], ms: int, *, or_unstamped: bool) -> list[int]:
-    """Return the indexes of the payloads that may have a timestamp of at least `ms`, which is not negative, or
-    optionally none at all. This is much faster than decoding them."""
-    least, end = ms.to_bytes(8) if ms < 1 << 63 else b"\x80", _HEAD + _MILLISECONDS.size
-    if or_unstamped:
-        return [index for index, each in enumerate(payloads) if each[_HEAD:end] >= least or not _is_stamped(each)]
-    return [index for index, each in enumerate(payloads) if each[_HEAD:end] >= least and each[:_HEAD] in _STAMPED]
+    return payload.startswith(MAGIC) and value_of(payload) != payload
 
 
 def time_range(payloads: Sequence[bytes]) -> tuple[int, int] | None:
@@ -156,63 +145,6 @@ def may_have_timestamp(payload: bytes) -> bool:
     return payload[:_HEAD] in _STAMPED
 
 
-def _is_stamped(payload: bytes) -> bool:
-    head, at = payload[:_HEAD], _HEAD + _MILLISECONDS.size
-    if len(payload) > at and (
-        head == _TIME_ONLY or (head == _TIME_AND_KEY and payload[at] < 128 and payload[at] < len(payload) - at)
-    ):
-        return True
-    return head in _STAMPED and decode_keyed(payload).event_ms is not None
-
-
-def key_of(payload: bytes) -> bytes | None:
-    """Return a payload's key; None if it has none or is malformed."""
-    at = _KEY_OFFSETS.get(payload[:_HEAD])
-    try:
-        if at is not None and (size := payload[at]) < 128 and at + size < len(payload):
-            return payload[at + 1 : at + 1 + size]
-        return _decode(payload).key if payload.startswith(MAGIC) else None
-    except (ValueError, IndexError):
-        return None
-
-
 def is_tombstone(payload: bytes) -> bool:
     """Return whether a payload has a key and no value."""
     return payload[:_HEAD] in _TOMBSTONES and key_of(payload) is not None
-
-
-def _decode(payload: bytes) -> KeyedRecord:
-    """Parse a payload's key, headers, time and value. Raises `ValueError` or `IndexError` if it is malformed."""
-    flags, at = payload[_HEAD - 1], _HEAD
-    if flags & ~_KNOWN:
-        raise ValueError(f"its flags are {flags}")
-    event_ms = key = None
-    headers: list[tuple[str, bytes | None]] = []
-    if flags & _TIME:
-        if len(payload) < at + _MILLISECONDS.size:
-            raise ValueError("its time is cut off")
-        (event_ms,) = _MILLISECONDS.unpack_from(payload, at)
-        at += _MILLISECONDS.size
-    if flags & _KEY:
-        key, at = _sized(payload, at)
-    if flags & _HEADERS:
-        count, at = protobuf.read_varint(payload, at, _LONGEST_VARINT)
-        for _ in range(count):
-            name, at = _sized(payload, at)
-            size, at = protobuf.read_varint(payload, at, _LONGEST_VARINT)
-            content, at = _taken(payload, at, size - 1) if size else (None, at)
-            headers.append((name.decode(), content))
-    if flags & _NO_VALUE and at < len(payload):
-        raise ValueError("a tombstone has a value")
-    return KeyedRecord(None if flags & _NO_VALUE else payload[at:], key, tuple(headers), event_ms)
-
-
-def _sized(payload: bytes, at: int) -> tuple[bytes, int]:
-    size, at = protobuf.read_varint(payload, at, _LONGEST_VARINT)
-    return _taken(payload, at, size)
-
-
-def _taken(payload: bytes, at: int, size: int) -> tuple[bytes, int]:
-    if at + size > len(payload):
-        raise ValueError("it is cut off")
-    return payload[at : at + size], at + size

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from itertools import compress, repeat
+from itertools import chain, compress, repeat
 from typing import Any, NamedTuple, overload
 
 from .kinds import is_user
@@ -43,6 +43,20 @@ class StoredRecords(Sequence[StoredRecord]):
         self.positions = positions
         self.txids = txids
         self.payloads = payloads
+
+    @classmethod
+    def joined(cls, parts: Sequence[StoredRecords]) -> StoredRecords:
+        """Concatenate one or more consecutive parts of an entry's user records."""
+        assert all(each.flags is None for each in parts)
+        if len(parts) == 1:
+            return parts[0]
+        return cls(
+            list(chain.from_iterable(each.slots for each in parts)),
+            None,
+            list(chain.from_iterable(each.positions for each in parts)),
+            list(chain.from_iterable(each.txids for each in parts)),
+            list(chain.from_iterable(each.payloads for each in parts)),
+        )
 
     def __len__(self) -> int:
         return len(self.payloads)

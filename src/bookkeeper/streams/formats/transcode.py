@@ -14,11 +14,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final, final
 
-from librt.strings import BytesWriter, read_i32_be, read_i64_be, write_i32_be, write_i64_be, write_i64_le
-from mypy_extensions import i32, i64, u8
+from librt.strings import BytesWriter, read_i32_be, read_i64_be, write_i32_be, write_i64_be
+from mypy_extensions import i32, i64
 
 from .kafka_header import HEADER_SIZE as BATCH_HEADER
+from .keyed_fields import HAS_HEADERS, HAS_KEY, HAS_TIME, HEAD, NO_VALUE, KeyedFields
 from .kinds import FIRST_CLOCK_TXID, FLAGS, LAST_CLOCK_TXID, SET
+from .varints import ByteCursor, varint_size, write_varint, zigzag
 
 MAX_TIMESTAMP: Final = 1 << 60
 """Of either sign. Differences of such timestamps fit a 63-bit varint."""
@@ -27,92 +29,7 @@ ROW_PREFIX_BYTES: Final = 10
 
 _NO_TIMESTAMP: Final = -1
 _RECORD_HEADER: Final = 20
-_KV1: Final = 0x4B560100
-_KEY: Final = 1
-_HEADERS: Final = 2
-_TIME: Final = 4
-_NULL: Final = 8
-_KV1_VARINT_BYTES: Final = 5
 _NO_BOUND: Final = 1 << 40
-
-
-@final
-class _Cursor:
-    """Reads varints and byte strings from `data[at:end]`. Raises `ValueError` for malformed input."""
-
-    def __init__(self, data: bytes, at: i64) -> None:
-        self.data = data
-        self.at = at
-        self.end: i64 = len(data)
-
-    def unsigned(self) -> i64:
-        value: i64 = 0
-        shift: i64 = 0
-        while shift < 63 and self.at < self.end:
-            byte: i64 = self.data[self.at]
-            self.at += 1
-            value |= (byte & 127) << shift
-            if byte < 128:
-                return value
-            shift += 7
-        raise ValueError("a varint is truncated or too long")
-
-    def kv1_size(self) -> i64:
-        start = self.at
-        value = self.unsigned()
-        if self.at - start > _KV1_VARINT_BYTES:
-            raise ValueError("a varint is too long")
-        return value
-
-    def signed(self) -> i64:
-        value: i64 = self.data[self.at] if self.at < self.end else 128
-        if value < 128:
-            self.at += 1
-        else:
-            value = self.unsigned()
-        return (value >> 1) ^ -(value & 1)
-
-    def skip(self, size: i64) -> i64:
-        """Advance by `size` bytes and return the previous offset."""
-        start = self.at
-        if size < 0 or size > self.end - start:
-            raise ValueError("a length exceeds the record")
-        self.at = start + size
-        return start
-
-    def skip_nullable(self) -> i64:
-        """Skip a Kafka length and its bytes, and return the length."""
-        size = self.signed()
-        if size != -1:
-            self.skip(size)
-        return size
-
-    def take(self, size: i64) -> bytes:
-        start = self.skip(size)
-        return self.data[start : start + size]
-
-
-def write_varint(out: BytesWriter, value: i64) -> None:
-    """Append an unsigned varint."""
-    byte: u8  # mypyc inlines `append` only for this type
-    while value > 127:
-        byte = int(value & 127 | 128)
-        out.append(byte)
-        value >>= 7
-    byte = int(value)
-    out.append(byte)
-
-
-def _zigzag(value: i64) -> i64:
-    return (value << 1) ^ (value >> 63)
-
-
-def _varint_size(value: i64) -> i64:
-    size: i64 = 1
-    while value > 127:
-        size += 1
-        value >>= 7
-    return size
 
 
 @final
@@ -148,7 +65,7 @@ class Validator:
             raise ValueError("the timestamp is out of range")
         self.summary = Summary()
         """Of the records so far."""
-        self._source = _Cursor(data, start)
+        self._source = ByteCursor(data, start)
         self._count: i64 = count
         self._checked: i64 = 0
         self._base_time: i64 = base_time
@@ -172,12 +89,12 @@ class Validator:
             headers_start = source.at
             headers = source.signed()
             for _ in range(headers):
-                source.take(source.signed()).decode()  # readers of the stream treat other names as corruption
+                source.skip_text(source.signed())  # readers of the stream treat other names as corruption
                 source.skip_nullable()
             if source.at != end or headers < 0:
                 raise ValueError("the length of a record is wrong")
             stored = 12 + max(value, 0) + (end - headers_start if headers else 0)
-            summary.largest = max(summary.largest, stored if key < 0 else stored + _varint_size(key) + key)
+            summary.largest = max(summary.largest, stored if key < 0 else stored + varint_size(key) + key)
             summary.first_time = summary.first_time if index else time
             summary.max_time = max(summary.max_time, time)
             if time != _NO_TIMESTAMP:
@@ -193,7 +110,7 @@ class Validator:
 
 def value_prefixes(data: bytes, start: int) -> set[bytes]:
     """Return the distinct prefixes of validated records' non-null values, which identify typed rows' schemas."""
-    source, prefixes = _Cursor(data, start), set()
+    source, prefixes = ByteCursor(data, start), set()
     while source.at < source.end:
         size = source.signed()
         end = source.at + size
@@ -209,17 +126,16 @@ def value_prefixes(data: bytes, start: int) -> set[bytes]:
 
 
 @final
-class _Records:
+class KafkaRecords:
     """Iterates over Kafka records: finds the fields of each, and encodes them as a payload. Raises `ValueError`.
 
     With `same_time`, all records get the timestamp `base_time`.
     """
 
     def __init__(self, data: bytes, start: i64, base_time: i64, same_time: bool) -> None:
-        self.source = _Cursor(data, start)
+        self.source = ByteCursor(data, start)
         self._base_time = base_time
         self._same_time = same_time
-        self._headers = b""
         self.flags: i64 = 0
         """Those of `kv1`."""
         self.time: i64 = 0
@@ -227,6 +143,16 @@ class _Records:
         self.key_size: i64 = 0
         self.value_at: i64 = 0
         self.value_size: i64 = 0
+        self.header_count: i64 = 0
+        self.headers_at: i64 = 0
+        self._headers_size: i64 = 0
+        """In `kv1`, with their count."""
+        self.name_at: i64 = 0
+        """Like the next three, of the header that `read_header` has read."""
+        self.name_size: i64 = 0
+        self.content_at: i64 = 0
+        self.content_size: i64 = 0
+        """-1 for null."""
 
     def advance(self) -> bool:
         source = self.source
@@ -243,100 +169,65 @@ class _Records:
         value = source.signed()
         self.value_size = max(value, 0)
         self.value_at = source.skip(self.value_size)
-        count = source.signed()
+        self.header_count = count = source.signed()
         if count:
-            self._headers = _headers_to_kv1(source, count)
-        flags: i64 = (_KEY if key >= 0 else 0) | (_HEADERS if count else 0) | (_NULL if value < 0 else 0)
-        self.flags = flags | _TIME
+            self._skip_headers()
+        flags: i64 = (HAS_KEY if key >= 0 else 0) | (HAS_HEADERS if count else 0) | (NO_VALUE if value < 0 else 0)
+        self.flags = flags | HAS_TIME
         return True
+
+    def _skip_headers(self) -> None:
+        self.headers_at = self.source.at
+        size = varint_size(_at_least(0, self.header_count))
+        for _ in range(self.header_count):
+            self.read_header()
+            size += varint_size(self.name_size) + self.name_size
+            size += varint_size(self.content_size + 1) + max(self.content_size, 0)
+        self._headers_size = size
+
+    def read_header(self) -> None:
+        """Locate the header at the cursor. After a record's last one, the cursor is at the next record."""
+        source = self.source
+        self.name_size = source.signed()
+        self.name_at = source.skip(self.name_size)
+        self.content_size = _at_least(-1, source.signed())
+        self.content_at = source.skip(max(self.content_size, 0))
 
     def keyed_size(self) -> i64:
         size: i64 = 12 + self.value_size
-        if self.flags & _KEY:
-            size += _varint_size(self.key_size) + self.key_size
-        return size + len(self._headers) if self.flags & _HEADERS else size
+        if self.flags & HAS_KEY:
+            size += varint_size(self.key_size) + self.key_size
+        return size + self._headers_size if self.header_count else size
 
     def write_keyed(self, out: BytesWriter) -> None:
-        write_i32_be(out, i32(_KV1 | self.flags))
+        write_i32_be(out, i32(HEAD | self.flags))
         write_i64_be(out, self.time)
-        if self.flags & _KEY:
+        if self.flags & HAS_KEY:
             write_varint(out, self.key_size)
             out.write(self.source.data[self.key_at : self.key_at + self.key_size])
-        if self.flags & _HEADERS:
-            out.write(self._headers)
+        if self.header_count:
+            self._write_headers(out)
         self.write_value(out)
+
+    def _write_headers(self, out: BytesWriter) -> None:
+        data = self.source.data
+        self.source.at = self.headers_at
+        write_varint(out, self.header_count)
+        for _ in range(self.header_count):
+            self.read_header()
+            write_varint(out, self.name_size)
+            out.write(data[self.name_at : self.name_at + self.name_size])
+            write_varint(out, self.content_size + 1)
+            if self.content_size > 0:
+                out.write(data[self.content_at : self.content_at + self.content_size])
 
     def write_value(self, out: BytesWriter) -> None:
         out.write(self.source.data[self.value_at : self.value_at + self.value_size])
 
 
-@final
-class FieldTable:
-    """Locates the fields of the user records in `data`, which holds both Kafka's records and those of a keyed stream.
-
-    `rows` gets a row for each, in the layout `columns.ROW`. Both methods raise `ValueError` for malformed input, and
-    for what a row cannot describe: headers, record sets, and payloads that `join_keyed` would not reproduce.
-    """
-
-    def __init__(self, data: bytes) -> None:
-        self._data = data
-        self.rows = BytesWriter()
-
-    def add_batch(
-        self, start: int, end: int, entry: int, slot: int, position: int, txid: int, base_time: int, same_time: bool
-    ) -> int:
-        """Add the records that `EntryBuilder` would encode, from `slot` on, and return their number."""
-        records, highest, count = _Records(self._data, start, base_time, same_time), i64(txid), i64(0)
-        records.source.end = end
-        while records.advance():
-            highest = max(highest, records.time)
-            self._add(records, entry, i64(slot) + count, i64(position) + count + 1, highest)
-            count += 1
-        return count
-
-    def add_body(self, start: int, end: int, entry: int) -> None:
-        """Add the records of an ordinary entry."""
-        found, data, stop, slot = _Records(self._data, start, 0, False), self._data, i64(end), i64(0)
-        source = found.source
-        while not slot or source.at < stop:
-            source.end = stop
-            header = source.skip(_RECORD_HEADER)
-            source.end = source.skip(i64(read_i32_be(data, header + 16))) + i64(read_i32_be(data, header + 16))
-            metadata = read_i64_be(data, header)
-            if metadata & SET:
-                raise ValueError("a record set")
-            if not metadata & FLAGS:
-                source.at = header + _RECORD_HEADER
-                found.flags = flags = i64(read_i32_be(data, source.skip(4))) ^ _KV1
-                found.time = read_i64_be(data, source.skip(8)) if flags & _TIME else 0
-                before = source.at
-                found.key_size = source.kv1_size() if flags & _KEY else 0
-                if flags & _KEY and source.at - before != _varint_size(found.key_size):
-                    raise ValueError("a padded length")
-                found.key_at = source.skip(found.key_size)
-                found.value_size = source.end - source.at
-                found.value_at = source.skip(0 if flags & _NULL else found.value_size)
-                if source.at != source.end:
-                    raise ValueError("a tombstone with a value")
-                self._add(found, entry, slot, metadata >> 16 & 0x7FFFFFFF, read_i64_be(data, header + 8))
-            slot += 1
-
-    def _add(self, record: _Records, entry: i64, slot: i64, position: i64, txid: i64) -> None:
-        if record.flags & ~(_KEY | _TIME | _NULL):
-            raise ValueError("headers, or no kv1 framing")
-        rows = self.rows
-        write_i64_le(rows, txid)
-        write_i64_le(rows, record.time)
-        write_i64_le(rows, entry)
-        write_i64_le(rows, position)
-        write_i64_le(rows, slot | record.flags << 32)
-        write_i64_le(rows, record.key_at | record.key_size << 32)
-        write_i64_le(rows, record.value_at | record.value_size << 32)
-
-
 def keyed_payloads(data: bytes, txid: int, base_time: int, same_time: bool) -> tuple[list[int], list[bytes]]:
     """Return the transaction ids and payloads of the records that `EntryBuilder` would encode for a keyed stream."""
-    records, out, highest = _Records(data, 0, base_time, same_time), BytesWriter(), i64(txid)
+    records, out, highest = KafkaRecords(data, 0, base_time, same_time), BytesWriter(), i64(txid)
     shared: object = txid  # one object for consecutive equal ids
     txids: list[Any] = []
     payloads: list[bytes] = []
@@ -379,7 +270,7 @@ class EntryBuilder:
         self, data: bytes, start: int, skip: int, base_time: int, same_time: bool
     ) -> Iterator[tuple[bytes, int]]:
         """Like `convert`, but convert the records of each entry only when that is asked for."""
-        records = _Records(data, start, base_time, same_time)
+        records = KafkaRecords(data, start, base_time, same_time)
         for _ in range(skip):
             records.source.skip(records.source.signed())
         has_record = records.advance()
@@ -389,7 +280,7 @@ class EntryBuilder:
             if not has_record:
                 return
 
-    def _fill(self, records: _Records) -> bool:
+    def _fill(self, records: KafkaRecords) -> bool:
         """Add the current record and those after it, until the entry is full. Return whether any are left."""
         out = self._out
         while True:
@@ -422,38 +313,25 @@ def _at_least(lowest: i64, length: i64) -> i64:
     return length
 
 
-def _headers_to_kv1(source: _Cursor, count: i64) -> bytes:
+def _kafka_headers(fields: KeyedFields) -> bytes:
+    """Encode the headers of a keyed record as Kafka does."""
     out = BytesWriter()
-    write_varint(out, _at_least(0, count))
-    for _ in range(count):
-        name = source.take(source.signed())
-        write_varint(out, len(name))
-        out.write(name)
-        size = source.signed()
-        write_varint(out, _at_least(-1, size) + 1)
-        if size > 0:
-            out.write(source.take(size))
-    return out.getvalue()
-
-
-def _headers_from_kv1(source: _Cursor) -> bytes:
-    out, count = BytesWriter(), source.kv1_size()
-    write_varint(out, min(count, source.end) << 1)
-    for _ in range(count):
-        name = source.take(source.kv1_size())
-        name.decode()
-        write_varint(out, len(name) << 1)
-        out.write(name)
-        size = source.kv1_size() - 1
-        value = source.take(size) if size > 0 else b""
-        write_varint(out, _zigzag(size))
-        out.write(value)
+    write_varint(out, fields.header_count << 1)
+    fields.rewind_headers()
+    for _ in range(fields.header_count):
+        fields.read_header()
+        write_varint(out, fields.name_size << 1)
+        out.write(fields.name())
+        write_varint(out, zigzag(fields.content_size))
+        content = fields.content()
+        if content is not None:
+            out.write(content)
     return out.getvalue()
 
 
 def has_record_sets(body: bytes, start: int, end: int) -> bool:
     """Return whether `body[start:end]` has a record set. Raises `ValueError` if its records do not fill it exactly."""
-    source, found = _Cursor(body, start), False
+    source, found = ByteCursor(body, start), False
     source.end = end
     while source.at < source.end:
         header = source.skip(_RECORD_HEADER)
@@ -513,7 +391,8 @@ class RecordsBuilder:
         Return False at the first record that would make `size` exceed `limit`, unless it is the batch's first.
         """
         most = i64(limit) + BATCH_HEADER
-        source, size = _Cursor(body, start), i64(end)
+        source, size = ByteCursor(body, start), i64(end)
+        fields = KeyedFields(body)
         while source.at < size:
             header = source.at
             metadata, txid = read_i64_be(body, header), max(read_i64_be(body, header + 8), self._min_txid)
@@ -530,8 +409,10 @@ class RecordsBuilder:
                     continue
                 time = txid if FIRST_CLOCK_TXID <= txid <= LAST_CLOCK_TXID else -1
                 length, max_time = len(self.out), self.max_time
-                if not (self._keyed and self._add_keyed(source, time)):
-                    source.at = header + _RECORD_HEADER
+                if self._keyed:
+                    fields.locate(source.at, source.end)
+                    self._add_keyed(body, fields, source.end, time)
+                else:
                     self._write(time, 0, b"", source.take(source.end - source.at), b"\0")
                 if self.count and len(self.out) > most:
                     self.out.truncate(length)
@@ -552,35 +433,23 @@ class RecordsBuilder:
         self._shown_until = self._bounds[self._passed] if self._passed < len(self._bounds) else _NO_BOUND
         return False
 
-    def _add_keyed(self, source: _Cursor, time: i64) -> bool:
-        """Add a record from a keyed (kv1) payload. Returns False if it is invalid; it is then served as a value."""
-        if source.end - source.at < 4:
-            return False
-        flags = i64(read_i32_be(source.data, source.skip(4))) ^ _KV1
-        if not 0 <= flags < 16:
-            return False
-        try:
-            if flags & _TIME:
-                time = read_i64_be(source.data, source.skip(8))
-            key = source.take(source.kv1_size()) if flags & _KEY else b""
-            headers = _headers_from_kv1(source) if flags & _HEADERS else b"\0"
-        except ValueError:
-            return False
-        if flags & _NULL and source.at != source.end:
-            return False
-        time = time if -MAX_TIMESTAMP < time < MAX_TIMESTAMP else -1
-        self._write(time, flags, key, source.take(source.end - source.at), headers)
-        return True
+    def _add_keyed(self, body: bytes, fields: KeyedFields, end: i64, time: i64) -> None:
+        """Add a record from the located fields of a keyed stream's payload, which stops at `end`."""
+        if fields.flags & HAS_TIME:
+            time = fields.time if -MAX_TIMESTAMP < fields.time < MAX_TIMESTAMP else -1
+        key = body[fields.key_at : fields.key_at + fields.key_size] if fields.key_size else b""
+        headers = _kafka_headers(fields) if fields.header_count else b"\0"
+        self._write(time, fields.flags, key, body[fields.value_at : end], headers)
 
     def _write(self, time: i64, flags: i64, key: bytes, value: bytes, headers: bytes) -> None:
         if not self.count:
             self.base_time = time
         self.max_time = max(self.max_time, time)
         self.same_time = self.same_time and time == self.base_time
-        out, time_delta, offset_delta = self.out, _zigzag(time - self.base_time), self.span << 1
-        key_size: i64 = len(key) << 1 if flags & _KEY else 1
-        value_size: i64 = 1 if flags & _NULL else len(value) << 1
-        size = _varint_size(time_delta) + _varint_size(offset_delta) + _varint_size(key_size) + _varint_size(value_size)
+        out, time_delta, offset_delta = self.out, zigzag(time - self.base_time), self.span << 1
+        key_size: i64 = len(key) << 1 if flags & HAS_KEY else 1
+        value_size: i64 = 1 if flags & NO_VALUE else len(value) << 1
+        size = varint_size(time_delta) + varint_size(offset_delta) + varint_size(key_size) + varint_size(value_size)
         write_varint(out, (1 + size + len(key) + len(value) + len(headers)) << 1)
         write_varint(out, 0)  # the attributes
         write_varint(out, time_delta)

@@ -9,7 +9,8 @@ from typing import Any, NamedTuple
 
 from ..dlsn import DLSN, UNTAGGED, position_text, position_type
 from ..errors import SchemaError
-from ..formats.keyed import Headers, KeyedRecord, decode_keyed
+from ..formats.keyed import Headers
+from ..formats.keyed_fields import headers_of, key_of, time_of, value_of
 from ..formats.segment import SegmentMetadata
 from ..formats.stored import StoredRecords
 from ..rows.schema import StreamSchema
@@ -41,22 +42,22 @@ class Record(NamedTuple):
     @property
     def value(self) -> bytes | None:
         """The value; None for a tombstone. Equal to `payload` unless the stream is keyed."""
-        return self._decoded().value
+        return self.payload
 
     @property
     def key(self) -> bytes | None:
         """The key, or None."""
-        return self._decoded().key
+        return None
 
     @property
     def headers(self) -> Headers:
         """The (name, value) pairs, in order."""
-        return self._decoded().headers
+        return ()
 
     @property
     def timestamp(self) -> int | None:
         """The timestamp passed to `append`, in milliseconds since 1970, or None."""
-        return self._decoded().event_ms
+        return None
 
     @property
     def schema(self) -> StreamSchema | None:
@@ -74,17 +75,27 @@ class Record(NamedTuple):
         except SchemaError as error:
             raise SchemaError(_undecodable(self, error)) from None
 
-    def _decoded(self) -> KeyedRecord:
-        return KeyedRecord(self.payload)
-
 
 class DecodedRecord(Record):
     """A record of a keyed stream. Its fields are decoded on access."""
 
     __slots__ = ()
 
-    def _decoded(self) -> KeyedRecord:
-        return decode_keyed(self.payload)
+    @property
+    def value(self) -> bytes | None:
+        return value_of(self.payload)
+
+    @property
+    def key(self) -> bytes | None:
+        return key_of(self.payload)
+
+    @property
+    def headers(self) -> Headers:
+        return headers_of(self.payload)
+
+    @property
+    def timestamp(self) -> int | None:
+        return time_of(self.payload)
 
 
 def _undecodable(record: Record, error: Exception) -> str:

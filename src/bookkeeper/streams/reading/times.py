@@ -14,7 +14,8 @@ from typing import NamedTuple
 
 from ...errors import NoSuchLedgerError
 from ..dlsn import DLSN
-from ..formats.keyed import decode_keyed, stamped_from, time_range
+from ..formats.keyed import time_range
+from ..formats.keyed_fields import timestamps_of
 from ..formats.kinds import CLOCK_TXIDS, record_time
 from ..formats.segment import MAX_LEAD_MS, PRODUCER_STATE, SegmentMetadata, has_bounded_times
 from ..formats.stored import StoredRecords
@@ -124,9 +125,9 @@ class TimeSearch:
         async with aclosing(_visible(self._history, segment, start)) as entries:
             async for member, entry, records in entries:
                 self._saw_records = True
-                for index in self._candidates(records, keyed):
-                    timestamp = decode_keyed(records.payloads[index]).event_ms if keyed else None
-                    if (time := self._time_of(timestamp, records.txids[index])) is not None:
+                timestamps = timestamps_of(records.payloads) if keyed else [None] * len(records)
+                for index in self._candidates(timestamps, records.txids):
+                    if (time := self._time_of(timestamps[index], records.txids[index])) is not None:
                         self._saw_times = True
                         if time >= self._ms:
                             position = member.position_type(member.number, entry, records.slots[index])
@@ -134,11 +135,13 @@ class TimeSearch:
                 if keyed and self._saw_times and self._partition:
                     self._learn(segment, member, entry, records)
 
-    def _candidates(self, records: StoredRecords, keyed: bool) -> Sequence[int]:
-        """Return the indexes of the records that may match, to save decoding the others."""
-        if not (keyed and self._saw_times and self._ms >= 0):
-            return range(len(records))
-        return stamped_from(records.payloads, self._ms, or_unstamped=max(records.txids) >= self._ms)
+    def _candidates(self, timestamps: Sequence[int | None], txids: Sequence[int]) -> Sequence[int]:
+        """Return the indexes of the records that may match, to save choosing the time of the others."""
+        if not self._saw_times:
+            return range(len(txids))
+        least = self._ms
+        has_late_txid = max(txids) >= least
+        return [index for index, each in enumerate(timestamps) if (has_late_txid if each is None else each >= least)]
 
 
 async def _visible(history: History, segment: SegmentMetadata, start: DLSN) -> Originals:

@@ -130,8 +130,7 @@ def _write_collections(kind: DataType, array: pa.Array) -> Parts:
         parts = write(kind.children[0], items.field(0)) + write_nullable(kind.children[1], items.field(1))
     else:
         parts = write_nullable(kind.children[0], items)
-    encoded = buffers.join(parts, len(items))
-    blocks = buffers.binary(buffers.data_of(encoded), buffers.bounds_of(encoded)[bounds - bounds[0]].astype(np.int32))
+    blocks = buffers.joined_runs(buffers.join(parts, len(items)), counts)
     return [buffers.spread(_write_longs(counts[counts > 0]), counts > 0), blocks, b"\0"]
 
 

@@ -21,7 +21,8 @@ from ...runtime.shielding import shielded
 from ..catalog.locks import LogLock
 from ..dlsn import DLSN
 from ..errors import SchemaError
-from ..formats.keyed import KeyedRecord, key_of
+from ..formats.keyed import KeyedRecord
+from ..formats.keyed_fields import key_of
 from ..formats.segment import NO_TXID
 from ..policies.writing import WritePolicy
 from ..rows.schema import StreamSchema
