@@ -162,7 +162,7 @@ if TYPE_CHECKING:
     from .topics.quota_admin import ClientQuota as ClientQuota, QuotaAdmin as QuotaAdmin
     from .topics.quotas import InvalidQuotaError as InvalidQuotaError
     from .topics.acls import InvalidAclError as InvalidAclError
-    from .topics.consumer import TopicRecord as TopicRecord
+    from .topics.records import TopicRecord as TopicRecord
     from .topics.producer import Produced as Produced
     from .topics.producer import TopicProducer as TopicProducer
     from .topics.credentials import InvalidCredentialError as InvalidCredentialError
@@ -251,7 +251,7 @@ _LAZY = {
     "streams.rows.schema": "StreamSchema",
     "topics.access_admin": "AclAdmin StoredUser UserAdmin",
     "topics.acls": "InvalidAclError",
-    "topics.consumer": "TopicRecord",
+    "topics.records": "TopicRecord",
     "topics.producer": "Produced TopicProducer",
     "topics.credentials": "InvalidCredentialError",
     "topics.quota_admin": "ClientQuota QuotaAdmin",

@@ -11,8 +11,8 @@ import asyncio
 import concurrent.futures
 import contextlib
 from collections import deque
-from collections.abc import AsyncGenerator, Callable
-from typing import Generic, Self, TypeVar
+from collections.abc import AsyncGenerator, Callable, Sequence
+from typing import Generic, NamedTuple, Self, TypeVar
 
 from ..client.entry import LedgerEntry
 from ..errors import BookKeeperError
@@ -26,11 +26,19 @@ READ_AHEAD_BYTES = 4 << 20
 """The read-ahead limits of an iterator, in items and in bytes."""
 
 
+class Items(NamedTuple, Generic[T]):
+    """Several items that a generator yields at once, which is cheaper. The iterator returns them one by one."""
+
+    items: Sequence[T]
+    size: int
+    """Their bytes."""
+
+
 class BlockingIterator(ClosedAtExit, Blocking, Generic[T]):
     """A thread-safe iterator that reads ahead. To stop early, call `close` or use `with`."""
 
     def __init__(
-        self, thread: LoopThread, iterate: Callable[[], AsyncGenerator[T, None]], timeout: float | None
+        self, thread: LoopThread, iterate: Callable[[], AsyncGenerator[T | Items[T], None]], timeout: float | None
     ) -> None:
         super().__init__(thread)
         self._timeout = timeout
@@ -96,20 +104,24 @@ class BlockingIterator(ClosedAtExit, Blocking, Generic[T]):
 class _Pump(Generic[T]):
     """Runs on the loop: fills a bounded buffer from an asynchronous generator."""
 
-    def __init__(self, items: AsyncGenerator[T, None]) -> None:
-        self._buffer: deque[T] = deque()  # at most READ_AHEAD items
+    def __init__(self, items: AsyncGenerator[T | Items[T], None]) -> None:
+        self._buffer: deque[T] = deque()  # about READ_AHEAD items
         self._bytes = 0  # in `_buffer`; about READ_AHEAD_BYTES
         self._changed = asyncio.Event()  # something arrived, or it is over
         self._room = asyncio.Event()
         self._task = asyncio.get_running_loop().create_task(self._run(items), name="bookkeeper.sync read-ahead")
         self._task.add_done_callback(lambda task: task.cancelled() or task.exception())  # `take` tells of it, if asked
 
-    async def _run(self, items: AsyncGenerator[T, None]) -> None:
+    async def _run(self, items: AsyncGenerator[T | Items[T], None]) -> None:
         try:
             async with contextlib.aclosing(items):
                 async for item in items:
-                    self._buffer.append(item)
-                    self._bytes += _size_of(item)
+                    if isinstance(item, Items):
+                        self._buffer += item.items
+                        self._bytes += item.size
+                    else:
+                        self._buffer.append(item)
+                        self._bytes += _size_of(item)
                     self._changed.set()
                     if len(self._buffer) >= READ_AHEAD or self._bytes >= READ_AHEAD_BYTES:
                         self._room.clear()
@@ -149,5 +161,5 @@ def _size_of(item: object) -> int:
     return size
 
 
-async def _start_pump(iterate: Callable[[], AsyncGenerator[T, None]]) -> _Pump[T]:
+async def _start_pump(iterate: Callable[[], AsyncGenerator[T | Items[T], None]]) -> _Pump[T]:
     return _Pump(iterate())

@@ -8,6 +8,7 @@ from .. import TopicProducer as AsyncTopicProducer
 from .. import TransactionAdmin as AsyncTransactionAdmin
 from .. import UserAdmin as AsyncUserAdmin
 from .operations import Operations, Wrapper, blocking, iterating
+from .topic_reads import read_in_bulk
 
 
 class TopicProducerCalls(Wrapper):
@@ -21,7 +22,7 @@ class TopicAdmin(Operations):
     get = blocking(AsyncTopicAdmin.get)
     info = blocking(AsyncTopicAdmin.info)
     configs = blocking(AsyncTopicAdmin.configs)
-    read = iterating(AsyncTopicAdmin.read)
+    read = iterating(AsyncTopicAdmin.read, via=read_in_bulk)
     open_producer = blocking(
         AsyncTopicAdmin.open_producer, via="_open_producer", doc="Open a producer for an existing topic."
     )

@@ -18,7 +18,7 @@ from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast, overloa
 
 from ..runtime.loop_thread import LoopThread
 from .blocking import Blocking
-from .iterator import BlockingIterator
+from .iterator import BlockingIterator, Items
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -87,11 +87,19 @@ def blocking(
     return cast("Call[P, T]", _like(method, call, doc))
 
 
-def iterating(method: Callable[Concatenate[Any, P], AsyncGenerator[T, None]]) -> Call[P, BlockingIterator[T]]:
-    """Return a method of a `Wrapper` that iterates over a generator. `timeout` applies to each item."""
+def iterating(
+    method: Callable[Concatenate[Any, P], AsyncGenerator[T, None]],
+    via: Callable[Concatenate[Any, P], AsyncGenerator[Items[T], None]] | None = None,
+) -> Call[P, BlockingIterator[T]]:
+    """Return a method of a `Wrapper` that iterates over a generator. `timeout` applies to each item.
+
+    `via` replaces the method with a function of the target that yields the same items in bulk.
+    """
 
     def call(self: Wrapper, /, *args: Any, timeout: float | None = None, **kwargs: Any) -> BlockingIterator[T]:
-        return BlockingIterator(self._thread, _bound(self, method, args, kwargs), timeout)
+        if via is None:
+            return BlockingIterator(self._thread, _bound(self, method, args, kwargs), timeout)
+        return BlockingIterator(self._thread, functools.partial(via, self._target, *args, **kwargs), timeout)
 
     return cast("Call[P, BlockingIterator[T]]", _like(method, call))
 

@@ -7,23 +7,18 @@ arrive. Only a few partitions keep a reader during the merge, because each reade
 from __future__ import annotations
 
 import asyncio
-import heapq
-from collections import deque
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import AsyncExitStack, aclosing, suppress
 from datetime import datetime
-from typing import NamedTuple
 
 from ..errors import IncorrectParameterError, MetadataStoreError
 from ..runtime import TaskScope
 from ..runtime.concurrency import gather_bounded
 from ..streams.dlsn import DLSN
 from ..streams.errors import EndOfStreamError, StreamEmptyError
-from ..streams.formats.keyed import Headers
 from ..streams.operations import Streams
 from ..streams.reading.queries import last_record, sequence_id_before
 from ..streams.reading.reader import StreamReader, first_record
-from ..streams.reading.records import Record
 from ..streams.reading.starts import (
     EARLIEST,
     Last,
@@ -33,46 +28,23 @@ from ..streams.reading.starts import (
     StartAt,
     TxId,
     parse_start,
-    shown_time,
     start_of,
 )
 from ..streams.reading.times import find_offset_at_time
-from ..streams.rows.schema import StreamSchema
 from ..streams.stream import Stream
 from ..streams.writing.arguments import epoch_ms
+from .backlog import BATCH_RECORDS, Backlog, take_earliest
 from .catalog import Topics
 from .errors import TopicNotFoundError
 from .offsets import Offsets, offsets_of
+from .records import TopicRecord, converted_records
 from .topic import Topic
 
-FIRST_RECORDS, BATCH_RECORDS = 25, 500
-"""A partition's first read is short, because many callers want only a page."""
 OPEN_READERS = 16
 BUFFER_BYTES = 64 << 20
 """For all partitions that keep no reader. Each holds at least one record."""
-RECORD_OVERHEAD = 200
 GROWTH_SECONDS = 5.0
 """How often a tailing read checks for new partitions."""
-
-
-class TopicRecord(NamedTuple):
-    """A record of a topic, returned by `TopicAdmin.read`."""
-
-    partition: int
-    offset: int
-    timestamp: int | None
-    """Milliseconds since 1970, or None if the record has no time."""
-    key: bytes | None
-    value: bytes | None
-    """None for a tombstone."""
-    headers: Headers
-    schema: StreamSchema | None = None
-    """The schema whose `decode` turns the value into a row, if the partition is a typed stream."""
-
-
-def _converted(index: int, record: Record) -> TopicRecord:
-    fields = record.key, record.value, record.headers, record.schema
-    return TopicRecord(index, record.sequence_id, shown_time(record), *fields)
 
 
 def checked_partitions(topic: Topic, indexes: Iterable[int] | None) -> Sequence[int]:
@@ -113,45 +85,6 @@ async def offsets_from(stream: Stream, start: StartAt) -> Offsets:
     return Offsets(offset, max(offset, end))
 
 
-def _reader(stream: Stream, start: StartAt, *, tail: bool, recovers: bool = False) -> StreamReader:
-    abandoned = stream.abandoned() if recovers else None
-    return StreamReader(stream.segments, start, tail=tail, catalog=stream.history, abandoned=abandoned)
-
-
-class _Backlog:
-    """The records of a partition in a range of offsets. With a `budget` in bytes, it keeps no reader open."""
-
-    def __init__(self, stream: Stream, offsets: Offsets, budget: int | None) -> None:
-        self.records: deque[Record] = deque()
-        self._stream, self._budget = stream, budget
-        self._next, self._end = offsets
-        self._start: StartAt = SequenceId(offsets.start)
-        self._reader: StreamReader | None = None
-
-    async def fill(self) -> None:
-        """Read the next records. There are none only at the end of the range."""
-        if self._next >= self._end:
-            return
-        self._reader = self._reader or _reader(self._stream, self._start, tail=False)
-        size, most = 0, FIRST_RECORDS if isinstance(self._start, SequenceId) else BATCH_RECORDS
-        with suppress(EndOfStreamError):
-            for record in await self._reader.read(most):
-                if record.sequence_id >= self._end or (self._budget is not None and size > self._budget):
-                    self._next = record.sequence_id
-                    break
-                self.records.append(record)
-                self._next, size = record.sequence_id + 1, size + len(record.payload) + RECORD_OVERHEAD
-        if self.records:
-            self._start = self.records[-1].position.next()
-        if self._budget is not None:
-            await self.close()
-
-    async def close(self) -> None:
-        reader, self._reader = self._reader, None
-        if reader is not None:
-            await reader.close()
-
-
 class TopicConsumer:
     """One read of a topic: call `seek`, then iterate over `batches`."""
 
@@ -187,23 +120,14 @@ class TopicConsumer:
         """Yield the records of `ranges` in batches, merged by time."""
         ranges = {index: each for index, each in self.ranges.items() if each.start < each.end}
         budget = BUFFER_BYTES // len(ranges) if len(ranges) > OPEN_READERS else None
-        backlogs = {index: _Backlog(self._streams[index], each, budget) for index, each in ranges.items()}
+        backlogs = [Backlog(index, self._streams[index].history, each, budget) for index, each in ranges.items()]
         async with AsyncExitStack() as held:
-            for backlog in backlogs.values():
+            for backlog in backlogs:
                 held.push_async_callback(backlog.close)
-            await gather_bounded(_Backlog.fill, backlogs.values(), OPEN_READERS)
-            heads = sorted((_time(each.records[0]), index) for index, each in backlogs.items() if each.records)
-            batch = []
-            while heads:
-                backlog = backlogs[index := heapq.heappop(heads)[1]]
-                batch.append(_converted(index, backlog.records.popleft()))
-                if not backlog.records or len(batch) == BATCH_RECORDS:
-                    yield batch
-                    batch = []
-                if not backlog.records:
-                    await backlog.fill()
-                if backlog.records:
-                    heapq.heappush(heads, (_time(backlog.records[0]), index))
+            while backlogs := await _refilled(backlogs):
+                records = take_earliest(backlogs)
+                for start in range(0, len(records), BATCH_RECORDS):
+                    yield records[start : start + BATCH_RECORDS]
 
     async def _arriving(self) -> AsyncGenerator[list[TopicRecord], None]:
         """Yield the records after `ranges` in batches, as they arrive. Raises the first error of any partition."""
@@ -212,9 +136,10 @@ class TopicConsumer:
 
         async def tail(index: int, stream: Stream, start: StartAt) -> None:
             try:
-                async with _reader(stream, start, tail=True, recovers=self._recovers) as reader:
+                abandoned = stream.abandoned() if self._recovers else None
+                async with StreamReader(stream.segments, start, catalog=stream.history, abandoned=abandoned) as reader:
                     while records := await reader.read():
-                        await results.put([_converted(index, record) for record in records])
+                        await results.put(converted_records(index, records))
             except EndOfStreamError:
                 pass
             except Exception as error:
@@ -249,5 +174,10 @@ class TopicConsumer:
                     known += 1
 
 
-def _time(record: Record) -> int:
-    return shown_time(record) or 0
+async def _refilled(backlogs: list[Backlog]) -> list[Backlog]:
+    """Give each backlog that has no records its next ones, and return those that have not ended."""
+    drained = [each for each in backlogs if not each.records]
+    await gather_bounded(Backlog.read, [each for each in drained if each.needs_read], OPEN_READERS)
+    for backlog in drained:
+        backlog.convert()
+    return [each for each in backlogs if each.records]

@@ -19,13 +19,14 @@ from ..streams.retention.choice import OffloadedFiles, checked_choice
 from .bucket_state import has_bucket, has_bucket_for
 from .catalog import CONCURRENT_STREAMS, Topics
 from .configs import checked_configs, config_warnings, default_configs
-from .consumer import TopicConsumer, TopicRecord
+from .consumer import TopicConsumer
 from .errors import TopicExistsError, TopicNotFoundError
 from .groups import read_groups
 from .members import Node, read_brokers
 from .offloaded_files import offloaded_partitions
 from .offsets import VISIBLE_AFTER_SECONDS, partition_offsets
 from .producer import TopicProducer
+from .records import TopicRecord
 from .topic import Configs, Topic
 
 log = logging.getLogger(__name__)
@@ -112,12 +113,20 @@ class TopicAdmin:
         Raises `TopicNotFoundError`; `IncorrectParameterError` for a partition or offset that does not exist;
         `TruncatedError` if records are deleted before they are read; and the other errors of a stream reader.
         """
+        async with aclosing(self._read_batches(name, start, partitions=partitions, tail=tail)) as batches:
+            async for batch in batches:
+                for record in batch:
+                    yield record
+
+    async def _read_batches(
+        self, name: str, start: Start = "earliest", *, partitions: Sequence[int] | None = None, tail: bool = False
+    ) -> AsyncGenerator[Sequence[TopicRecord], None]:
+        """Like `read`, but yield many records at a time. The blocking API passes them to its caller's thread."""
         consumer = TopicConsumer(self._namespace, await self._existing(name), partitions, recovers=True)
         await consumer.seek(start)
         async with aclosing(consumer.batches(tail=tail)) as batches:
             async for batch in batches:
-                for record in batch:
-                    yield record
+                yield batch
 
     def open_producer(self, name: str, *, lock_timeout: float | None = 30.0) -> Opening[TopicProducer]:
         """Open a producer for an existing topic. Await the result or use it in `async with`.

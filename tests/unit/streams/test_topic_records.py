@@ -1,6 +1,7 @@
 """Reading and writing a topic without a broker."""
 
 import asyncio
+import heapq
 import random
 from contextlib import aclosing
 from datetime import UTC, datetime
@@ -18,16 +19,18 @@ from bookkeeper import (
     StreamClosedError,
     TopicExistsError,
     TopicNotFoundError,
+    TopicRecord,
     TruncatedError,
     TxId,
     open_namespace,
 )
 from bookkeeper.errors import MetadataStoreError
 from bookkeeper.namespace.tools.search import contains
-from bookkeeper.streams.reading.starts import SequenceId, parse_start
+from bookkeeper.streams.reading.starts import SequenceId, parse_start, shown_time
 from bookkeeper.streams.segments.named import NamedSegments
-from bookkeeper.topics import consumer
+from bookkeeper.topics import backlog, consumer
 from bookkeeper.topics.producer import partition_of_key
+from tests.support.keyed_payloads import random_payload
 from tests.support.monitored import monitored  # noqa: F401
 
 START = 1_700_000_000_000
@@ -69,6 +72,43 @@ async def test_partitions_are_merged_by_time_from_every_kind_of_start(namespace,
     assert await read(namespace, 2, partitions=[0]) == [2, 7]
     assert await read(namespace, {0: 3}) == [3, 5, 6, 7]
     assert await read(namespace, datetime.fromtimestamp(START / 1000 + 4, UTC)) == [4, 2, 5, 6, 7]
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_a_read_takes_the_earliest_of_the_partitions_next_records_whatever_its_limits(
+    namespace, monkeypatch, seed
+):
+    rng = random.Random(seed)
+    await namespace.topics.create("t", 4, {"message.timestamp.after.max.ms": str((1 << 63) - 1)})
+    for partition in (0, 1, 3, 0, 1, 3):
+        async with namespace.open_writer(f"t/{partition}", encoded=True) as writer:
+            for _ in range(3):
+                await writer.append_batch([random_payload(rng) for _ in range(rng.choice([1, 4, 12]))])
+    stored = {}
+    for partition in range(4):
+        async with namespace.open_reader(f"t/{partition}", tail=False) as reader:
+            stored[partition] = [
+                TopicRecord(partition, each.sequence_id, shown_time(each), each.key, each.value, each.headers)
+                async for each in reader
+            ]
+    for readers, budget, batch in (16, 0, 500), (16, 0, 3), (1, 1 << 20, 7), (1, 6000, 500), (2, 0, 2):
+        monkeypatch.setattr(consumer, "OPEN_READERS", readers)
+        monkeypatch.setattr(consumer, "BUFFER_BYTES", budget)
+        monkeypatch.setattr(backlog, "BATCH_RECORDS", batch)
+        starts = {partition: rng.randint(0, len(records) // 2) for partition, records in stored.items()}
+        selected = [records[starts[partition] :] for partition, records in stored.items()]
+        expected = list(heapq.merge(*selected, key=lambda record: record.timestamp or 0))
+        assert [each async for each in namespace.topics.read("t", starts)] == expected
+
+
+@pytest.mark.parametrize("readers", [1, 16])
+async def test_a_read_ends_at_the_offsets_that_existed_at_its_start(namespace, topic, monkeypatch, readers):
+    monkeypatch.setattr(consumer, "OPEN_READERS", readers)
+    reading = consumer.TopicConsumer(namespace, topic, None, recovers=False)
+    await reading.seek("earliest")
+    reading.ranges[0] = reading.ranges[0]._replace(end=3)  # within an entry
+    await write(namespace, 2, [8])
+    assert [int(each.value) async for batch in reading.batches(tail=False) for each in batch] == [1, 3, 4, 2, 5, 6]
 
 
 async def test_a_start_that_does_not_exist_is_refused(namespace, topic):

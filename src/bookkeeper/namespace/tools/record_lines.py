@@ -13,7 +13,7 @@ from ...streams.formats.keyed import Headers, encode_keyed
 from ...streams.formats.text import InputError
 from ...streams.reading.records import DecodedRecord, Record
 from ...streams.rows.values import to_json
-from ...topics.consumer import TopicRecord
+from ...topics.records import TopicRecord
 
 
 def value_line(record: Record) -> bytes:

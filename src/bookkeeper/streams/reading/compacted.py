@@ -19,7 +19,7 @@ from ..formats.decoding import decode_stored
 from ..formats.segment import SegmentMetadata
 from ..formats.stored import StoredRecords
 from ..segments.store import SegmentStore
-from .original import Original, Originals, Select, last_selected
+from .original import WINDOW_BYTES, Original, Originals, Select, last_selected
 
 Blocks = AsyncGenerator[Block, None]
 
@@ -93,24 +93,24 @@ class CompactedSegment:
             return kept.blocks
         return 0 if (entry, slot) <= (kept.first_entry, kept.first_slot) else (await self._at((entry, slot)))[1].block
 
-    async def blocks(self, start: DLSN) -> Blocks:
+    async def blocks(self, start: DLSN, window_bytes: int = WINDOW_BYTES) -> Blocks:
         """Yield the records that compaction kept, starting at the position `start`, as one `Block` per ledger entry."""
         kept, address = self._survivors, self._segment.address(start)
         if (first := await self.block_at(*address)) == kept.blocks:
             return
         async with (
             await self._store.open(self._segment) as ledger,
-            aclosing(ledger.entries(first, kept.blocks - 1)) as entries,
+            aclosing(ledger.entries(first, kept.blocks - 1, window_bytes=window_bytes)) as entries,
         ):
             async for entry in entries:
                 yield decode_block(decode_stored(self._segment, entry)).since(*address)
 
-    async def entries(self, start: DLSN) -> Originals:
+    async def entries(self, start: DLSN, window_bytes: int = WINDOW_BYTES) -> Originals:
         """Yield the same records grouped by the entries in which they were written."""
         if start >= self._stop:
             return
         regrouping = Regrouping()
-        async with aclosing(self.blocks(start)) as blocks:
+        async with aclosing(self.blocks(start, window_bytes)) as blocks:
             async for block in blocks:
                 for each in regrouping.add(originals(self._segment, block), block.continued):
                     if each[0].number >= self._stop.segment:

@@ -24,7 +24,7 @@ from ..segments.store import SegmentStore
 from .archived import ArchivedSegment
 from .compacted import CompactedSegment
 from .decisions import Decisions, Frontier
-from .original import Original, OriginalSegment, StillOpen, visible_end
+from .original import WINDOW_BYTES, Original, OriginalSegment, StillOpen, visible_end
 from .segment_list import lacks_number
 
 T = TypeVar("T")
@@ -151,7 +151,13 @@ class SegmentCursor:
         return self._first_sequence_id
 
     async def entries(
-        self, start: DLSN, *, tail: bool = False, min_txid: int = -1, on_wait: Callable[[], None] = lambda: None
+        self,
+        start: DLSN,
+        *,
+        tail: bool = False,
+        min_txid: int = -1,
+        on_wait: Callable[[], None] = lambda: None,
+        window_bytes: int = WINDOW_BYTES,
     ) -> Entries:
         """Yield the entries from `start` on. Records before it, or below `min_txid`, do not count as visible.
 
@@ -161,11 +167,12 @@ class SegmentCursor:
         may_hide = self.segment.transactional
         while True:
             records, (number, first, slot), done = self._records(), start, (self.segment.number, 0)
-            entries = (
-                records.entries(start, tail, on_wait)
-                if isinstance(records, OriginalSegment)
-                else records.entries(start)
-            )
+            if isinstance(records, OriginalSegment):
+                entries = records.entries(start, tail, on_wait, window_bytes)
+            elif isinstance(records, CompactedSegment):
+                entries = records.entries(start, window_bytes)
+            else:
+                entries = records.entries(start)
             try:
                 async with aclosing(entries):
                     may_wait = may_hide and await self.frontier() is not None

@@ -25,6 +25,9 @@ Originals = AsyncGenerator[Original, None]
 Select = Callable[[SegmentMetadata, StoredRecords], Awaitable[StoredRecords]]
 """Returns the visible ones of a segment's user records."""
 
+WINDOW_BYTES = 4 << 20
+"""How far a read goes ahead by default, as in the ledger client."""
+
 
 class StillOpen(Exception):
     """Raised when a non-tailing read reaches the last visible entry of a ledger that is still open."""
@@ -59,7 +62,9 @@ class OriginalSegment:
         self._store = store
         self._segment = segment
 
-    async def entries(self, start: DLSN, tail: bool, on_wait: Callable[[], None]) -> Originals:
+    async def entries(
+        self, start: DLSN, tail: bool, on_wait: Callable[[], None], window_bytes: int = WINDOW_BYTES
+    ) -> Originals:
         segment = self._segment
         async with await self._store.open(segment) as ledger:
             closed = ledger.closed
@@ -70,7 +75,8 @@ class OriginalSegment:
             if not closed and start.entry >= known_end(ledger, segment):
                 on_wait()
             if tail or start.entry < known_end(ledger, segment):
-                async with aclosing((ledger.tail if tail else ledger.entries)(start.entry)) as entries:
+                entries = ledger.tail(start.entry) if tail else ledger.entries(start.entry, window_bytes=window_bytes)
+                async with aclosing(entries):
                     async for entry in entries:
                         yield segment, entry.entry_id, decode_stored(segment, entry)
                         if not closed and entry.entry_id + 1 >= known_end(ledger, segment):

@@ -229,7 +229,13 @@ class Scan:
         if self._keyed is None:
             self._keyed = await self._history.keyed()
         cursor, until, number = self._history.cursor(segment), self._options.until, -1
-        reading = cursor.entries(start, tail=self._options.tail, min_txid=self._min_txid, on_wait=self._on_wait)
+        reading = cursor.entries(
+            start,
+            tail=self._options.tail,
+            min_txid=self._min_txid,
+            on_wait=self._on_wait,
+            window_bytes=self._options.window_bytes,
+        )
         async with aclosing(reading) as entries:
             async for written, entry, wanted, stored in entries:
                 if written.number != number:  # a merged segment has several

@@ -37,7 +37,7 @@ from ..segments.tags import check_position, first_unseen, follows_purged_anchor,
 from ..segments.windows import ALL, Focus, Window
 from ..writing.arguments import epoch_ms
 from .history import END, History
-from .original import known_end
+from .original import WINDOW_BYTES, known_end
 from .ranges import Extent, Layout, SegmentRange, Snapshot
 from .segment_list import (
     after,
@@ -65,6 +65,8 @@ class ScanOptions:
     skip_lost: bool = False
     abandoned: Abandoned | None = None
     """Recovers the segment of a dead writer; None leaves it alone."""
+    window_bytes: int = WINDOW_BYTES
+    """How far to read ahead in a ledger, unless `tail` is set."""
 
 
 # --- restores and truncation ---
