@@ -92,7 +92,9 @@ SIDE_EFFECTS_ALLOWED = (
 PRIVATE_USES_ALLOWED = {
     "spark/launch.py": "_jvm",  # PySpark has no public way to clear a system property
     # The blocking reader takes buffered records on the caller's thread, without a round trip to the event loop.
-    "sync/streams.py": "_closes _continues _cursor _iteration_ended _parsed _ready _right _stop_prefetching _wait_for",
+    "sync/streams.py": (
+        "_closes _continues _cursor _defer _iteration_ended _parsed _ready _right _stop_prefetching _wait_for"
+    ),
     "sync/topic_reads.py": "_read_batches",
     # Streams need operations that the ledger client does not offer to applications.
     "streams/ledgers.py": "_check_open _create_writer _metadata",

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from bookkeeper import StreamReader
 from bookkeeper.errors import RecordRefused
 from bookkeeper.metadata.tree import Create, Write
 from bookkeeper.streams.catalog.locks import LogLock
@@ -171,3 +172,9 @@ def abandoned_segments_are_not_recovered(monkeypatch: pytest.MonkeyPatch) -> Non
 @mutation(DELIVERY)
 def retention_trusts_one_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(truncation, "with_safe_times", lambda segments, seen, now_ms: segments)
+
+
+@mutation(DELIVERY)
+def ack_nowait_covers_every_record_that_was_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    defer = StreamReader._defer
+    monkeypatch.setattr(StreamReader, "_defer", lambda self, _: defer(self, self._cursor.at))

@@ -11,6 +11,7 @@ def test_every_surviving_record_is_delivered_once():
     events = sum((check_seed(seed, Options("delivery")).counts for seed in range(scaled(4, 100))), Counter())
     assert events["records"]
     assert events["restore"]
+    assert events["ack_nowait"]
 
 
 def test_a_calm_run_delivers_records_without_any_fault():

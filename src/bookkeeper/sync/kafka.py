@@ -22,7 +22,7 @@ class TopicAdmin(Operations):
     get = blocking(AsyncTopicAdmin.get)
     info = blocking(AsyncTopicAdmin.info)
     configs = blocking(AsyncTopicAdmin.configs)
-    read = iterating(AsyncTopicAdmin.read, via=read_in_bulk)
+    read = iterating(AsyncTopicAdmin.read, in_bulk=read_in_bulk)
     open_producer = blocking(
         AsyncTopicAdmin.open_producer, via="_open_producer", doc="Open a producer for an existing topic."
     )

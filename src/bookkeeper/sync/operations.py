@@ -89,17 +89,17 @@ def blocking(
 
 def iterating(
     method: Callable[Concatenate[Any, P], AsyncGenerator[T, None]],
-    via: Callable[Concatenate[Any, P], AsyncGenerator[Items[T], None]] | None = None,
+    in_bulk: Callable[Concatenate[Any, P], AsyncGenerator[Items[T], None]] | None = None,
 ) -> Call[P, BlockingIterator[T]]:
     """Return a method of a `Wrapper` that iterates over a generator. `timeout` applies to each item.
 
-    `via` replaces the method with a function of the target that yields the same items in bulk.
+    `in_bulk` replaces the method with a function of the target that yields the same items, many at a time.
     """
 
     def call(self: Wrapper, /, *args: Any, timeout: float | None = None, **kwargs: Any) -> BlockingIterator[T]:
-        if via is None:
+        if in_bulk is None:
             return BlockingIterator(self._thread, _bound(self, method, args, kwargs), timeout)
-        return BlockingIterator(self._thread, functools.partial(via, self._target, *args, **kwargs), timeout)
+        return BlockingIterator(self._thread, functools.partial(in_bulk, self._target, *args, **kwargs), timeout)
 
     return cast("Call[P, BlockingIterator[T]]", _like(method, call))
 

@@ -44,7 +44,7 @@ from ..runtime import Runtime
 from ..runtime.loop_thread import LoopEnded, LoopThread
 from ..security.profiles import ProfilePath
 from ..streams.dlsn import DLSN
-from ..streams.reading.reader import check_count
+from ..streams.reading.reader import check_count, keeping_error
 from ..streams.reading.records import RecordBatch
 from ..streams.reading.starts import Start as ReadStart
 from ..streams.writing.accumulator import Batch, Positions, TxidRequest
@@ -517,11 +517,29 @@ class StreamReader(ClosedAtExit, StreamReaderCalls):
         super().__init__(reader, thread)
         self._reader = reader
 
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        with keeping_error(error):
+            self.close()
+
     def close(self, *, timeout: float | None = None) -> None:
-        """End all waits and iterations, and release the reader's locks. A reader without locks can be used again."""
+        """End all waits and iterations, and release the reader's locks. A reader without locks can be used again.
+
+        It first stores the last record of `ack_nowait`. If that fails, it raises the error of `ack` after the release.
+        """
         if not self._thread.ended:
             with contextlib.suppress(ClientClosedError):
                 self._call_started(self._reader.close(), timeout)
+
+    def ack_nowait(self, record: Record) -> None:
+        """Acknowledge a record and all before it, without waiting. See `bookkeeper.StreamReader.ack_nowait`."""
+        self._thread.check_process()  # a forked process must not touch the reader's lock
+        if self._thread.ended:
+            raise ClientClosedError
+        if (start := self._reader._defer(record)) is not None:
+            with until_closed():
+                self._thread.call_soon(start)
 
     def read(self, most: int = 500, *, timeout: float | None = None) -> list[Record]:
         """Wait for the next record and return it with those visible after it; empty on timeout and at the end."""

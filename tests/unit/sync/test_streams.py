@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from bookkeeper.errors import ClientClosedError, NotOwnerError, StreamNotFoundEr
 from bookkeeper.runtime.loop_thread import LoopThread
 from bookkeeper.streams.errors import EndOfStreamError, StreamClosedError
 from tests.support.fake_bookie import FakeCluster
+from tests.support.waiting import wait_until
 
 AT_ONCE = bookkeeper.WritePolicy(visibility=bookkeeper.Visibility.ACK, roll_records=4)
 
@@ -124,6 +126,17 @@ def test_late_batch_is_returned_by_the_next_iteration(
     with pytest.raises(KeyboardInterrupt):
         next(reader.batches())
     assert numbers(reader) == list(range(3, 30))
+
+
+def test_threads_acknowledge_without_waiting_and_the_furthest_record_counts(namespace):
+    positions = write(namespace, 200)
+    subscriptions = namespace.subscriptions("a")
+    with namespace.open_reader("a", subscriber="s", tail=False) as reader:
+        reader.ack_nowait(reader.read(1)[0])
+        wait_until(lambda: subscriptions.get("s") == positions[0].next(), "the background write")
+        with ThreadPoolExecutor(4) as pool:
+            list(pool.map(reader.ack_nowait, reversed(reader.read(150))))
+    assert subscriptions.get("s") == positions[150].next()
 
 
 def test_stream_has_one_owner_and_abort_keeps_acknowledged_records(

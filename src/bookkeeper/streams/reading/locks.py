@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from ...errors import IncorrectParameterError
 from ...runtime.shielding import shielded
 from ..catalog.locks import LogLock
 from ..catalog.subscribers import StoredSubscribers
@@ -20,6 +19,10 @@ class ReaderLocks:
         self._subscribers = subscribers
         self._subscriber = subscriber
         self._committing = asyncio.Lock()
+
+    @property
+    def has_subscriber(self) -> bool:
+        return self._subscriber is not None
 
     async def take(self, lock: LogLock, timeout: float | None) -> None:
         """Acquire a lock for the reader. Raises `NotOwnerError` on timeout, and `LockError` if the session ends."""
@@ -38,8 +41,7 @@ class ReaderLocks:
 
     async def commit(self, position: DLSN, *, forward_only: bool = False, min_txid: int = -1) -> None:
         """Store the position at which the subscriber resumes."""
-        if self._subscriber is None:
-            raise IncorrectParameterError("the reader has no subscriber: pass one to open_reader")
+        assert self._subscriber is not None
         async with self._committing:
             await self._subscribers.store(
                 self._subscriber, position, forward_only=forward_only, lock=self._locks[-1], min_txid=min_txid

@@ -9,24 +9,25 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import AsyncGenerator, Callable
-from contextlib import aclosing, suppress
+from collections.abc import AsyncGenerator, Callable, Iterator
+from contextlib import aclosing, contextmanager, suppress
 from types import TracebackType
 from typing import Any, Self
 
-from ...client.arguments import check_integer
-from ...errors import IncorrectParameterError, NotOwnerError, StreamNotFoundError
+from ...client.arguments import check_integer, wrong_type
+from ...errors import BookKeeperError, IncorrectParameterError, NotOwnerError, StreamNotFoundError
 from ..dlsn import DLSN
 from ..errors import EndOfStreamError, IdleReaderError, StreamEmptyError
 from ..segments.abandoned import Abandoned
 from ..segments.store import SegmentStore
 from ..segments.tags import is_reached
 from .buffer import Batches, Cursor, Pause, Prefetcher
+from .deferred_acks import DeferredAcks
 from .history import History
 from .locks import ReaderLocks
 from .lost import LostRecords
 from .queries import start_of_last
-from .records import Origin, Record, RecordBatch
+from .records import Origin, Record, RecordBatch, address_of
 from .scan import Scan
 from .seek import ScanOptions, resolve
 from .starts import (
@@ -58,7 +59,7 @@ class StreamReader:
         async with namespace.open_reader("orders", subscriber="billing") as reader:
             async for record in reader:
                 handle(record.payload)
-                await reader.ack()
+                reader.ack_nowait(record)
 
     Iteration, `batches` and `read` share one position and may be mixed. Tasks may share a reader: each record goes to
     one of them. A cancelled or timed-out wait loses no record.
@@ -84,6 +85,7 @@ class StreamReader:
         self._skipped: list[LostRecords] = []
         self._cursor = Cursor(self._parsed(start))
         self._right = right
+        self._deferred = DeferredAcks(right) if right is not None and right.has_subscriber else None
         self._origin = Origin()
         self._idle_timeout = idle_timeout
         self._idle_deadline: float | None = None
@@ -99,15 +101,23 @@ class StreamReader:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self.close()
+        with keeping_error(error):
+            await self.close()
 
     async def close(self) -> None:
-        """End all waits and iterations, and release the reader's locks. A reader without locks can be used again."""
+        """End all waits and iterations, and release the reader's locks. A reader without locks can be used again.
+
+        It first stores the last record of `ack_nowait`. If that fails, it raises the error of `ack` after the release.
+        """
         self._closes += 1
         self._stop_prefetching()
-        if self._right is not None:
-            await self._right.release()
-        await self._stopped()
+        try:
+            if self._deferred is not None:
+                await self._deferred.close()
+        finally:
+            if self._right is not None:
+                await self._right.release()
+            await self._stopped()
 
     async def ack(self, position: DLSN | Record | str | None = None) -> None:
         """Store where the subscriber resumes. Everything before that position counts as processed.
@@ -120,22 +130,38 @@ class StreamReader:
         Raises `NotOwnerError` if another reader has taken the subscriber over; `IncorrectParameterError` without a
         subscriber, for another reader's record, or for a position that the reader has not reached.
         """
-        if self._right is None:
-            raise IncorrectParameterError("the reader has no subscriber: pass one to open_reader")
-        self._right.check()
-        if isinstance(position, Record) and not self._origin.owns(position):
-            raise IncorrectParameterError(
-                "cannot acknowledge a record that this reader did not return: use the reader it came from, or pass "
-                "record.position.next() if it is a copy of a record of this stream"
-            )
+        locks, deferred = self._subscription(position)
         wanted = reached = await self.locate()
         if position is not None:
             wanted = position.position.next() if isinstance(position, Record) else checked_position(position)
-        if wanted > reached:
-            raise IncorrectParameterError(f"cannot acknowledge {wanted!r}: the reader is only at {reached!r}")
+        _check_reached(wanted, reached)
         nothing_read = isinstance(self._cursor.at, DLSN) and wanted == reached
         min_txid = self._cursor.min_txid if nothing_read else -1
-        await self._right.commit(wanted, forward_only=position is not None, min_txid=min_txid)
+        await deferred.store()  # or it could undo a rewind
+        await locks.commit(wanted, forward_only=position is not None, min_txid=min_txid)
+
+    def ack_nowait(self, record: Record) -> None:
+        """Acknowledge a record and all before it, without waiting. This is cheap enough to call for each record.
+
+        The position is stored in the background, at most ten times a second, and by `ack` and `close`. After a crash,
+        the subscriber gets the records since the last of these writes again. It never moves back.
+
+        Raises the errors of `ack`, including that of a failed background write, which the call after that retries.
+        """
+        if (start := self._defer(record)) is not None:
+            start()
+
+    def _subscription(self, acknowledged: object) -> tuple[ReaderLocks, DeferredAcks]:
+        """Check that the reader may acknowledge a record or position, and return the means to."""
+        if self._right is None or self._deferred is None:
+            raise IncorrectParameterError("the reader has no subscriber: pass one to open_reader")
+        self._right.check()
+        if isinstance(acknowledged, Record) and not self._origin.owns(acknowledged):
+            raise IncorrectParameterError(
+                "cannot acknowledge a record that this reader did not return: use the reader it came from, or pass "
+                "record.position.next() to ack if it is a copy of a record of this stream"
+            )
+        return self._right, self._deferred
 
     @property
     def position(self) -> DLSN | Any:
@@ -212,6 +238,17 @@ class StreamReader:
         return self._cursor.take(most) if await self._wait_for(most, self._closes, timeout) else []
 
     # --- shared with the sync reader ---
+
+    def _defer(self, record: Record) -> Callable[[], None] | None:
+        """Do the part of `ack_nowait` that any thread may do. Return the rest, if any, which needs the event loop."""
+        if not isinstance(record, Record):
+            wrong_type("the argument of ack_nowait", "a Record (ack also takes a position)", record)
+        _, deferred = self._subscription(record)
+        last = self._cursor.at
+        is_behind_last = last is record or (isinstance(last, Record) and address_of(record) <= address_of(last))
+        if not is_behind_last:
+            _check_reached(record.position.next(), self._cursor.position)
+        return deferred.start if deferred.add(record) else None
 
     async def _resolve(self, min_txid: int = -1) -> None:
         start = self._cursor.position
@@ -359,6 +396,24 @@ class StreamReader:
         if not self._waiters:
             self._stop_prefetching()
             await self._stopped()
+
+
+def _check_reached(wanted: DLSN, reached: StartAt) -> None:
+    if not isinstance(reached, DLSN):
+        raise IncorrectParameterError(f"cannot acknowledge {wanted!r} during a seek: call locate first, or use ack")
+    if wanted > reached:
+        raise IncorrectParameterError(f"cannot acknowledge {wanted!r}: the reader is only at {reached!r}")
+
+
+@contextmanager
+def keeping_error(error: BaseException | None) -> Iterator[None]:
+    """Keep a failure of `close` from replacing the error, or the cancellation, that has ended a `with` block."""
+    try:
+        yield
+    except BookKeeperError as failure:
+        if error is None:
+            raise
+        log.warning("closing the reader failed, so its subscriber may get some records again: %s", failure)
 
 
 def check_count(most: int) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import lru_cache
 from itertools import repeat
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 from ..dlsn import DLSN, UNTAGGED, position_text, position_type
@@ -16,6 +17,9 @@ from ..formats.stored import StoredRecords
 from ..rows.schema import StreamSchema
 
 _UNTAGGED_POSITION = position_type(UNTAGGED)
+
+address_of = itemgetter(3, 4, 5)
+"""Returns a `Record`'s segment, entry and slot. They sort like its position, and are much cheaper to get."""
 
 
 class Record(NamedTuple):

@@ -138,8 +138,18 @@ class DeliveryWorkload(Preset):
     async def subscriber(self, namespace: Namespace) -> None:
         async with namespace.open_reader("a", subscriber="s", lock_timeout=None) as reader:
             while True:
-                self.subscribed.update(record.payload for record in await reader.read())
-                await reader.ack()
+                records = await reader.read()
+                if self.rng.random() < 0.3:
+                    self.subscribed.update(record.payload for record in records)
+                    await reader.ack()
+                    continue
+                for record in records:
+                    self.subscribed.add(record.payload)
+                    reader.ack_nowait(record)
+                    self.counts["ack_nowait"] += 1
+                    await asyncio.sleep(self.rng.choice([0, 0.02, 0.3]))
+                    if self.rng.random() < 0.2:
+                        return
 
     async def maintainer(self, namespace: Namespace) -> None:
         self.counts["recovered by maintenance"] += len((await namespace.maintain()).recovered)
