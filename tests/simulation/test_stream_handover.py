@@ -6,12 +6,20 @@ import pytest
 
 from bookkeeper import LockError, NotOwnerError, StreamClosedError, Visibility, WritePolicy
 from bookkeeper.doctor.namespaces import streams as doctor
+from bookkeeper.doctor.namespaces.survey import survey
 from bookkeeper.errors import BookKeeperError
 from tests.simulation.scenario import play
 from tests.simulator.workloads.streams.base import namespace_on
 from tests.simulator.world.cluster import STORE
 
 MANUAL = WritePolicy(visibility=Visibility.MANUAL)
+
+
+async def hidden_records(namespace):
+    """Return the streams that `doctor` names for their hidden records."""
+    findings = await survey(namespace, doctor._stream_checks(namespace, open_ledgers=True))
+    assert all(each.name != "streams-unchecked" for each in findings)
+    return [each.what.rpartition(": ")[2] for each in findings if each.name == "stream-records-hidden"]
 
 
 async def hide_last_record(s):
@@ -56,15 +64,15 @@ def test_a_later_reader_or_maintenance_recovers_and_doctor_reports_until_then(by
     async def scenario(s):
         await hide_last_record(s)
         namespace = await namespace_on(s, "r")
-        assert await s.on("r", doctor._stuck(namespace)) == []
+        assert await s.on("r", hidden_records(namespace)) == []
         s.cluster.machine("w").kill()
         await asyncio.sleep(5)
         assert await s.on("r", read_all(namespace, recover_abandoned=False)) == [b"0", b"1"]
-        assert await s.on("r", doctor._stuck(namespace)) == ["a"]
+        assert await s.on("r", hidden_records(namespace)) == ["a"]
         if by == "maintenance":
             assert (await s.on("r", namespace.maintain())).recovered == ["a"]
         assert await s.on("r", read_all(namespace, recover_abandoned=by == "reader")) == [b"0", b"1", b"2"]
-        assert await s.on("r", doctor._stuck(namespace)) == []
+        assert await s.on("r", hidden_records(namespace)) == []
 
     play(scenario)
 

@@ -4,22 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import shlex
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 
 from ... import Namespace, RetentionMode, StreamEmptyError, open_namespace
 from ...client.client import BookKeeper
 from ...errors import (
-    BookKeeperError,
     ConfigurationError,
-    MetadataError,
     NoSuchLedgerOnMetadataError,
-    NotFoundError,
     StreamMetadataError,
 )
 from ...streams.catalog.layout import STREAM_SETTINGS
 from ...streams.catalog.settings import decode_settings, settings_path
-from ...streams.maintenance import RECOVERED_AT_ONCE
 from ...streams.namespaces.discovery import find_namespaces
 from ...streams.reading.queries import last_record
 from ...streams.reading.segment_list import retained
@@ -33,6 +30,7 @@ from .archives import archive_findings
 from .attempts import TIMEOUT_SECONDS, attempt
 from .certificates import certificate_findings
 from .orphans import orphan_findings
+from .survey import Predicate, StreamCheck, survey
 from .topics import outdated_formats, topic_findings
 
 
@@ -58,59 +56,37 @@ async def stream_findings(client: BookKeeper, max_lag: int, *, open_ledgers: boo
 async def _namespace_findings(namespace: Namespace, max_lag: int, open_ledgers: bool) -> list[Finding]:
     path = namespace.path
 
-    async def report(finding: Callable[[str, Sequence[str]], Finding], names: Awaitable[list[str]]) -> list[Finding]:
-        return [finding(path, found)] if (found := await names) else []
-
-    async def gaps() -> list[str]:
-        return await _streams_where(namespace, _ends_in_gap, await _compacted_partitions(namespace))
-
     found = await attempt(f"the topics in {path}", topic_findings(namespace, max_lag), None)
     found += await attempt(f"the certificates of the brokers in {path}", certificate_findings(namespace))
     found += await attempt(f"the orphaned ledgers of {path}", orphan_findings(namespace))
     found += await attempt(f"the formats of {path}", outdated_formats(namespace))
-    # These grow with the number of streams, so they limit the time for each stream instead.
-    if open_ledgers:
-        found += await attempt(f"the writers in {path}", report(_hidden_records, _stuck(namespace)), None)
-    lacking = _streams_where(namespace, _lacks_ledger)
-    found += await attempt(f"the open segments in {path}", report(_missing_ledgers, lacking), None)
-    found += await attempt(f"the compacted partitions in {path}", report(_missing_last_records, gaps()), None)
+    found += await survey(namespace, _stream_checks(namespace, open_ledgers))
     found += await attempt(f"the offloaded streams in {path}", archive_findings(namespace), None)
-    found += await attempt(f"the retention limits in {path}", _unused_limits(namespace), None)
-    return found + await attempt(f"the merging of segments in {path}", _merging_disabled(namespace), None)
+    return found + await attempt(f"the retention limits in {path}", _unused_limits(namespace), None)
 
 
-async def _streams_where(
-    namespace: Namespace, holds: Callable[[Stream], Awaitable[object]], names: Sequence[str] | None = None
-) -> list[str]:
-    """Return the streams for which `holds` is true. If there are none, raises the first error of a stream."""
+def _stream_checks(namespace: Namespace, open_ledgers: bool) -> list[StreamCheck]:
+    path = namespace.path
 
-    async def check(name: str) -> object:
-        async with asyncio.timeout(TIMEOUT_SECONDS):
-            return await holds(await Stream.load(namespace.context, name))
+    async def stuck() -> Predicate | None:
+        return (lambda stream: stream.abandoned().stuck()) if open_ledgers else None
 
-    if names is None:
-        federated = namespace.context.federation is not None
-        names = [] if federated else [name async for name in namespace.list(recursive=True)]
-    found, errors = [], []
-    for start in range(0, len(names), RECOVERED_AT_ONCE):
-        some = names[start : start + RECOVERED_AT_ONCE]
-        results = await asyncio.gather(*map(check, some), return_exceptions=True)
-        for name, result in zip(some, results, strict=True):
-            if isinstance(result, MetadataError | StreamMetadataError) and not isinstance(result, NotFoundError):
-                errors.append(result)
-            elif isinstance(result, BookKeeperError):
-                continue  # the stream is gone, or other findings report the failure of its bookies
-            elif isinstance(result, BaseException):
-                raise result
-            elif result:
-                found.append(name)
-    if errors and not found:
-        raise errors[0]
-    return found
+    async def lacking() -> Predicate:
+        return _lacks_ledger
 
+    async def gaps() -> Predicate | None:
+        compacted = await _compacted_partitions(namespace)
+        return partial(_ends_in_gap, compacted) if compacted else None
 
-async def _stuck(namespace: Namespace) -> list[str]:
-    return await _streams_where(namespace, lambda stream: stream.abandoned().stuck())
+    async def unmerged() -> Predicate | None:
+        return None if await namespace.context.defaults.merging_enabled() else _would_merge
+
+    return [
+        StreamCheck(f"the writers in {path}", stuck, partial(_hidden_records, path)),
+        StreamCheck(f"the open segments in {path}", lacking, partial(_missing_ledgers, path)),
+        StreamCheck(f"the compacted partitions in {path}", gaps, partial(_missing_last_records, path)),
+        StreamCheck(f"the merging of segments in {path}", unmerged, partial(_merging_disabled, path)),
+    ]
 
 
 async def _lacks_ledger(stream: Stream) -> bool:
@@ -125,13 +101,15 @@ async def _lacks_ledger(stream: Stream) -> bool:
     return False
 
 
-async def _compacted_partitions(namespace: Namespace) -> list[str]:
+async def _compacted_partitions(namespace: Namespace) -> set[str]:
     topics = await Topics(namespace).stored()
-    return [stream for topic in topics.values() if topic.compaction_enabled for stream in topic.streams]
+    return {stream for topic in topics.values() if topic.compaction_enabled for stream in topic.streams}
 
 
-async def _ends_in_gap(stream: Stream) -> bool:
+async def _ends_in_gap(compacted: set[str], stream: Stream) -> bool:
     """Return whether compaction has removed the last record of a partition: an aborted one, or any in 0.3.0."""
+    if stream.name not in compacted:
+        return False
     written = [each for each in retained(await stream.segments.listed(NEWEST)) if each.records]
     if not written or written[-1].survivors is None:
         return False
@@ -164,26 +142,22 @@ async def _unused_limits(namespace: Namespace) -> list[Finding]:
     return [Finding("retention-limit-unused", Severity.NOTE, what, advice)]
 
 
-async def _merging_disabled(namespace: Namespace) -> list[Finding]:
-    """Report the streams that would merge their segments if the namespace allowed it."""
+async def _would_merge(stream: Stream) -> bool:
+    """Return whether a stream would merge its segments if the namespace allowed it."""
+    policy = await stream.settings.policy()
+    return policy.compaction is not None if policy.merging is None else policy.merging.segment_bytes > 0
 
-    async def would_merge(stream: Stream) -> bool:
-        policy = await stream.settings.policy()
-        return policy.compaction is not None if policy.merging is None else policy.merging.segment_bytes > 0
 
-    if await namespace.context.defaults.merging_enabled() or not (
-        names := await _streams_where(namespace, would_merge)
-    ):
-        return []
+def _merging_disabled(path: str, names: Sequence[str]) -> Finding:
     what = (
-        f"merging is not enabled in {namespace.path}, so the segments of {counted(len(names), 'stream')} grow in "
+        f"merging is not enabled in {path}, so the segments of {counted(len(names), 'stream')} grow in "
         f"number with age: {examples(names)}"
     )
     advice = (
         "once no broker, application or job of release 0.3.0 or earlier uses the namespace, run "
-        f"`bookkeeper stream enable-merging --namespace {shlex.quote(namespace.path)}`"
+        f"`bookkeeper stream enable-merging --namespace {shlex.quote(path)}`"
     )
-    return [Finding("merging-disabled", Severity.NOTE, what, advice)]
+    return Finding("merging-disabled", Severity.NOTE, what, advice)
 
 
 def _missing_last_records(path: str, names: Sequence[str]) -> Finding:

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 from ...errors import NamespaceNotBoundError, StreamExistsError, StreamNotFoundError
 from ...metadata.api import Versioned
 from ...metadata.transactions import TreeTransaction, transact
 from ...metadata.tree import Node, Operation, RecordTree, Write
-from ...runtime.concurrency import concurrently
+from ...runtime.concurrency import AT_ONCE, concurrently, gather_bounded
 from . import layout
 from .naming import is_reserved, stream_name
 from .paths import LogPaths, check_layout, parse_allocation, parse_max_segment, parse_max_txid
@@ -108,15 +109,27 @@ class Logs:
     async def names(self, prefix: str = "", *, recursive: bool = False) -> AsyncGenerator[str, None]:
         """Yield the names of the streams directly below `prefix` in ascending order; with `recursive`, of all below."""
         names = await self._names_below(prefix, fresh=True)
-        segment_directories = [LogPaths(self._namespace, name).segments for name in names]
-        nodes = await self._tree.get_many(segment_directories)
-        for name, node in zip(names, nodes, strict=True):
-            is_stream = node is not None  # a name without a segment list is only a directory
-            if is_stream:
+        if not recursive:
+            for name in await self._streams_among(names):
                 yield name
-            if recursive:
-                async for nested in self.names(name, recursive=True):
-                    yield nested
+            return
+        for start in range(0, len(names), AT_ONCE):
+            for name in await self._streams_from(names[start : start + AT_ONCE]):
+                yield name
+
+    async def _streams_from(self, names: list[str]) -> list[str]:
+        """Return the streams with these names and below them, each before those below it. Lists a level at a time."""
+        found = []
+        while names:
+            found += await self._streams_among(names)
+            listings = await gather_bounded(partial(self._names_below, fresh=True), names, AT_ONCE)
+            names = [name for listing in listings for name in listing]
+        return sorted(found, key=lambda name: name.split("/"))
+
+    async def _streams_among(self, names: Sequence[str]) -> list[str]:
+        """Drop the names without a segment list, which are only directories."""
+        nodes = await self._tree.get_many([LogPaths(self._namespace, name).segments for name in names])
+        return [name for name, node in zip(names, nodes, strict=True) if node is not None]
 
     async def parents(self, prefix: str, streams: Sequence[str]) -> list[str]:
         """Return the names directly below `prefix` that act as directories, such as `orders` for `orders/eu`.
