@@ -87,6 +87,9 @@ class Post:
 
     __slots__ = ("cancellable", "entries", "entry_id", "future", "growing", "payload", "place", "size")
 
+    lingers = True
+    """Whether the loop waits for the post to fill while it is `growing`."""
+
     def __init__(self, payload: bytes | list[bytes] | None, entry_id: int | None = None) -> None:
         """Hold one payload or many. None makes a barrier, which completes once the writer has all earlier posts."""
         self.payload = payload
@@ -104,6 +107,9 @@ class Post:
 
     def on_accept(self) -> None:
         """Called with the lock, in queue order. May refuse the post with a `BookKeeperError`."""
+
+    def on_settled(self) -> None:
+        """Called once `future` is done, and the post's capacity is free."""
 
 
 class PostQueue(Blocking, ABC):
@@ -187,17 +193,23 @@ class PostQueue(Blocking, ABC):
 
     def _extend(self, post: Post, payload: bytes) -> bool:
         with self._lock:
-            if not post.growing or self._ended or self._posted[-1] is not post:
-                return False
-            if post.entries >= CHUNK_ENTRIES or post.size >= CHUNK_BYTES or not self._has_room():
-                return False
-            assert isinstance(post.payload, list)
-            post.payload.append(payload)
-            post.entries += 1
-            post.size += len(payload)
-            self._in_entries += 1
-            self._in_bytes += len(payload)
-            return True
+            if can_grow := self._can_grow(post):
+                self._grow(post, payload)
+            return can_grow
+
+    def _can_grow(self, post: Post) -> bool:
+        """Return whether an accepted post can take another payload. The caller holds the lock."""
+        if not post.growing or self._ended or self._posted[-1] is not post:
+            return False
+        return post.entries < CHUNK_ENTRIES and post.size < CHUNK_BYTES and self._has_room()
+
+    def _grow(self, post: Post, payload: bytes) -> None:
+        assert isinstance(post.payload, list)
+        post.payload.append(payload)
+        post.entries += 1
+        post.size += len(payload)
+        self._in_entries += 1
+        self._in_bytes += len(payload)
 
     def withdraw(self, post: Post) -> bool:
         """Cancel a post unless the loop has started it; return whether it was cancelled."""
@@ -226,7 +238,7 @@ class PostQueue(Blocking, ABC):
         if self._flushed_entries == self._in_entries:
             return
         self._flushed_entries, failed_before = self._in_entries, self._failed_entries
-        while self._out_entries < self._in_entries and not self._ended and deadline.left():
+        while (self._out_entries < self._in_entries or self._begun) and not self._ended and deadline.left():
             time.sleep(EXIT_POLL_SECONDS)
         if not self._ended and (count := self._in_entries - self._out_entries + self._failed_entries - failed_before):
             cause = self._last_failure or f"they were not acknowledged within {EXIT_SECONDS:g} s"
@@ -283,7 +295,7 @@ class PostQueue(Blocking, ABC):
                         self._awake = False
                         return
             if posted[0].growing:
-                if len(posted) == 1 and not grown:
+                if len(posted) == 1 and posted[0].lingers and not grown:
                     asyncio.get_running_loop().call_later(GROW_SECONDS, self._process, True)
                     return
                 with self._lock:
@@ -330,12 +342,13 @@ class PostQueue(Blocking, ABC):
 
     def _settle(self, post: Post) -> None:
         """Release the capacity of a finished post."""
-        self._begun.pop(post, None)
         self._out_entries += post.entries
         self._out_bytes += post.size
         if self._waiting:
             with self._lock:
                 self._admit()
+        post.on_settled()
+        self._begun.pop(post, None)
 
     def loop_ended(self) -> None:
         """Fail the outstanding posts, because the event loop has stopped."""
@@ -350,6 +363,7 @@ class PostQueue(Blocking, ABC):
             for future in (post.place, post.future):
                 if future is not None and not future.done():
                     future.set_exception(ClientClosedError())
+            post.on_settled()
 
 
 _queues: weakref.WeakSet[PostQueue] = weakref.WeakSet()

@@ -16,7 +16,6 @@ import asyncio
 import concurrent.futures
 import contextlib
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Iterator, Mapping, Sequence
-from copy import copy
 from datetime import datetime
 from functools import partial
 from types import TracebackType
@@ -29,7 +28,6 @@ from .. import (
     Record,
     Replication,
     SegmentDraft,
-    StreamClosedError,
 )
 from .. import Namespace as AsyncNamespace
 from .. import StagedSegment as AsyncStagedSegment
@@ -47,7 +45,7 @@ from ..streams.dlsn import DLSN
 from ..streams.reading.reader import check_count, keeping_error
 from ..streams.reading.records import RecordBatch
 from ..streams.reading.starts import Start as ReadStart
-from ..streams.writing.accumulator import Batch, Positions, TxidRequest
+from ..streams.writing.accumulator import Positions
 from ..streams.writing.arguments import (
     OMITTED,
     HeadersArgument,
@@ -57,11 +55,12 @@ from ..streams.writing.arguments import (
     checked_txid,
 )
 from ..streams.writing.ownership import LossCallback
-from .appends import Post, PostQueue
+from .appends import Post
 from .blocking import Blocking, ClosedAtExit, Deadline, until_closed
 from .client import BookKeeper
 from .kafka import AclAdmin, GroupAdmin, QuotaAdmin, TransactionAdmin, UserAdmin
 from .operations import Start
+from .record_posts import RecordPost, RecordQueue
 from .stream_calls import (
     NamespaceCalls,
     StagedSegmentCalls,
@@ -223,72 +222,6 @@ class Subscriptions(SubscriptionsCalls):
     """The subscribers of a stream. See `bookkeeper.Subscriptions`."""
 
 
-class _RecordPost(Post):
-    """Records on their way to a stream writer."""
-
-    __slots__ = ("as_sets", "queue", "txids")
-
-    def __init__(
-        self, queue: _RecordQueue, payload: bytes | list[bytes], txids: TxidRequest = None, *, as_sets: bool = False
-    ) -> None:
-        super().__init__(payload)
-        self.queue = queue
-        self.txids = txids
-        self.as_sets = as_sets
-
-    def on_accept(self) -> None:
-        self.queue.check()
-        if isinstance(self.txids, Sequence):
-            self.queue.txids.many(self.entries, self.txids)
-        else:
-            self.txids = self.queue.txids.one(self.txids)
-
-
-class _RecordQueue(PostQueue):
-    """Applies the bound and assigns transaction ids on the callers' threads, so that the call itself raises."""
-
-    def __init__(self, thread: LoopThread, writer: AsyncStreamWriter) -> None:
-        super().__init__(thread, writer.core.policy.pending_bytes, writer.core.policy.pending_bytes)
-        self._writer = writer
-        self._closed = False
-        self.txids = copy(writer.core.queue.txids)
-        self.unreported: dict[Post, BaseException] = {}
-        """Failures of accepted posts that no call has raised yet."""
-
-    def check(self) -> None:
-        self._writer.core.check()
-        if self._closed:
-            raise StreamClosedError("the writer is closed")
-
-    def close(self) -> None:
-        """Refuse further records."""
-        self._may_wait()
-        with self._lock:
-            self._closed = True
-
-    def _start(self, post: Post) -> bool:
-        assert isinstance(post, _RecordPost)
-        assert post.payload is not None
-        accumulator = self._writer.core.queue
-        future: asyncio.Future[Any]
-        if accumulator.refusal is not None:
-            self._fail(post, accumulator.refusal)
-            return True
-        if isinstance(post.payload, list):
-            accumulator.accept(batch := Batch(post.payload, post.txids, as_sets=post.as_sets))
-            batch.reported = True  # `unreported` tracks it
-            future = batch.future
-        else:
-            assert isinstance(post.txids, int)
-            future = accumulator.add_record(post.payload, post.txids, bounded=False)
-        future.add_done_callback(partial(self._hand_over, post))
-        return True
-
-    def _fail(self, post: Post, error: BaseException) -> None:
-        self.unreported[post] = error
-        super()._fail(post, error)
-
-
 class StreamWriter(StreamWriterCalls):
     """The exclusive writer of a stream. Leaving its `with` block closes it, or aborts it on Ctrl-C.
 
@@ -301,7 +234,7 @@ class StreamWriter(StreamWriterCalls):
     def __init__(self, writer: AsyncStreamWriter, thread: LoopThread) -> None:
         super().__init__(writer, thread)
         self._writer = writer
-        self._queue = _RecordQueue(thread, writer)
+        self._queue = RecordQueue(thread, writer)
 
     def __enter__(self) -> StreamWriter:
         return self
@@ -346,7 +279,7 @@ class StreamWriter(StreamWriterCalls):
         core = self._writer.core
         data = checked_record(payload, key, headers, timestamp, core.keyed, core.check_payload)
         core.check_record(data)
-        return self._write(_RecordPost(self._queue, [data], checked_txid(txid)), Deadline(timeout)).first
+        return self._write(RecordPost(self._queue, [data], checked_txid(txid)), Deadline(timeout)).first
 
     def append_batch(
         self,
@@ -362,7 +295,7 @@ class StreamWriter(StreamWriterCalls):
         self._writer.core.check_records(copied)
         if not copied:
             return Positions(())
-        return self._write(_RecordPost(self._queue, copied, wanted, as_sets=as_sets), Deadline(timeout))
+        return self._write(RecordPost(self._queue, copied, wanted, as_sets=as_sets), Deadline(timeout))
 
     def append_nowait(
         self,
@@ -378,9 +311,8 @@ class StreamWriter(StreamWriterCalls):
         Raises `BackpressureError` if `pending_bytes` are unacknowledged. A call that raises appends nothing.
         """
         core = self._writer.core
-        post = self._single(checked_record(payload, key, headers, timestamp, core.keyed, core.check_payload), txid)
-        self._queue.post(post)
-        return post.future
+        data = checked_record(payload, key, headers, timestamp, core.keyed, core.check_payload)
+        return self._post_single(data, txid, None)
 
     def append_soon(
         self,
@@ -394,9 +326,8 @@ class StreamWriter(StreamWriterCalls):
     ) -> concurrent.futures.Future[DLSN]:
         """Like `append_nowait`, but wait up to `timeout` seconds for capacity."""
         core = self._writer.core
-        post = self._single(checked_record(payload, key, headers, timestamp, core.keyed, core.check_payload), txid)
-        self._queue.post_blocking(post, Deadline(timeout))
-        return post.future
+        data = checked_record(payload, key, headers, timestamp, core.keyed, core.check_payload)
+        return self._post_single(data, txid, Deadline(timeout))
 
     def append_many(self, payloads: Iterable[Payload], *, timeout: float | None = None) -> int:
         """Append every item of an iterable, wait until all are acknowledged, and return their number.
@@ -406,7 +337,7 @@ class StreamWriter(StreamWriterCalls):
         check_payloads(payloads)
         count = 0
         last: Post | None = None
-        new_post, deadline = partial(_RecordPost, self._queue), partial(Deadline, timeout)
+        new_post, deadline = partial(RecordPost, self._queue), partial(Deadline, timeout)
         checked = self._writer.core.item_check()
         for post in self._queue.post_all(payloads, checked, new_post, deadline):
             count += 0 if last is None else last.entries  # final only once the next post exists
@@ -435,12 +366,9 @@ class StreamWriter(StreamWriterCalls):
         self._after_posts(self._writer.abort, timeout)
         self._queue.unreported.clear()
 
-    def _single(self, data: bytes, txid: int | None) -> Post:
+    def _post_single(self, data: bytes, txid: int | None, deadline: Deadline | None) -> concurrent.futures.Future[DLSN]:
         self._writer.core.check_record(data)
-        post = _RecordPost(self._queue, data, checked_txid(txid))
-        post.cancellable = False
-        post.future.set_running_or_notify_cancel()
-        return post
+        return self._queue.post_single(data, checked_txid(txid), deadline)
 
     def _write(self, post: Post, deadline: Deadline) -> Positions:
         self._queue.post_blocking(post, deadline)

@@ -80,7 +80,8 @@ async def _examine(namespace: Namespace, tallies: Sequence[_Tally], name: str) -
     if stream is None:
         return
     for tally in running:
-        if tally.holds is not None and await _attempted(tally.holds(stream), [tally]):
+        has_problem = None if tally.holds is None else await _attempted(tally.holds(stream), [tally])
+        if has_problem:
             tally.names.append(name)
 
 

@@ -227,10 +227,10 @@ class Accumulator:
     def has_capacity(self, size: int) -> bool:
         return not self._waiting and (self._bytes + size <= self._max_bytes or not self._bytes)
 
-    def add_record(self, payload: bytes, txid: int | None, *, bounded: bool = True) -> asyncio.Future[DLSN]:
+    def add_record(self, payload: bytes, txid: int | None) -> asyncio.Future[DLSN]:
         """Queue one record without waiting, and return a future of its position. Raises if it is refused."""
         size = len(payload) or 1
-        if bounded and not self.has_capacity(size):
+        if not self.has_capacity(size):
             raise BackpressureError(
                 f"{self._bytes} bytes are not acknowledged yet, and pending_bytes is {self._max_bytes}; wait for an "
                 "earlier append, or use append_soon"
