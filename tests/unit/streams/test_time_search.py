@@ -8,7 +8,7 @@ import pytest
 from bookkeeper import KeyedRecord, MergingPolicy, StreamPolicy
 from bookkeeper.streams.formats.keyed import time_range
 from bookkeeper.streams.formats.keyed_fields import time_of
-from bookkeeper.streams.formats.segment import MAX_LEAD_MS
+from bookkeeper.streams.formats.segment import MAX_LEAD_MS, encode_segment
 from bookkeeper.streams.reading import times
 from bookkeeper.streams.stream import Stream
 from bookkeeper.streams.writing import sender
@@ -33,7 +33,7 @@ async def test_every_reader_finds_the_first_record_that_is_late_enough(namespace
     if seed % 3 == 2:
         monkeypatch.setattr(sender, "with_lead", lambda segment, _: segment)  # as older releases write
     for number in range(5):
-        leads = [None, 0, -(10**6), MAX_LEAD_MS, *[MAX_LEAD_MS + 1, 10**6] * (number % 2)]
+        leads = [None, 0, -(10**6), *[1, MAX_LEAD_MS] * (number > 0), *[MAX_LEAD_MS + 1, 10**6] * (number % 2)]
         stamps += await write(namespace, number, rng.choices(leads, k=4))
     if seed % 2:
         await namespace.set_policy(StreamPolicy(merging=MergingPolicy(min_segments=2)), "t")
@@ -61,6 +61,35 @@ async def test_only_segments_without_a_bound_are_scanned_and_only_once(namespace
     for expected in ([2, 4], [4]):
         scanned = []
         assert (await times.find_offset_at_time(history, await history.segments(), ms), scanned) == ((7, ms), expected)
+
+
+@pytest.mark.parametrize(("lead", "flags", "start"), [(0, 0x60, 7), (1, 0x20, 0), (MAX_LEAD_MS + 1, 0, 0)])
+async def test_a_search_starts_at_its_record_if_no_timestamp_is_ahead(namespace, monkeypatch, lead, flags, start):
+    def visible(history, segment, at, real=times._visible):
+        starts.append(at.slot)
+        return real(history, segment, at)
+
+    starts, txids = [], range(START, START + 10)
+    monkeypatch.setattr(times, "_visible", visible)
+    async with namespace.open_writer("t", create=True, keyed=True) as writer:
+        stamps = [*txids[:-1], txids[-1] + lead]
+        await writer.append_batch([KeyedRecord(b"v", event_ms=each).encode() for each in stamps], txids=txids)
+    history = (await Stream.load(namespace.context, "t")).history
+    (segment,) = await history.segments()
+    assert int(encode_segment(segment).partition(b";")[0]) >> 8 & 0x60 == flags
+    assert (await times.find_offset_at_time(history, [segment], START + 7), starts) == ((7, START + 7), [start])
+
+
+async def test_a_merged_segment_does_not_trust_the_lead_of_its_first_member(namespace):
+    stamps = [*await write(namespace, 0, [0]), *await write(namespace, 1, [MAX_LEAD_MS, 0])]
+    for number in 2, 3:
+        await write(namespace, number, [0])
+    await namespace.set_policy(StreamPolicy(merging=MergingPolicy(min_segments=2)), "t")
+    assert (await namespace.compact("t")).merged
+    history = (await Stream.load(namespace.context, "t")).history
+    segments = await history.segments()
+    assert (segments[0].status & 0x60, segments[0].last_number > 1) == (0x60, True)
+    assert await times.find_offset_at_time(history, segments, stamps[1]) == (1, stamps[1])
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -62,6 +62,9 @@ TIMES_BOUNDED = 0x20
 
 MAX_LEAD_MS = 10_000
 
+NO_LEAD = 0x40
+"""In the status, beside `TIMES_BOUNDED`: no record's timestamp exceeds its id. It says nothing of a merged segment."""
+
 MAX_RECORDS = (1 << 31) - 1
 
 NO_LEDGER = -1
@@ -351,10 +354,19 @@ def has_bounded_times(segment: SegmentMetadata) -> bool:
     return bool(segment.status & TIMES_BOUNDED) and (segment.merged is None or confirms_times(segment.merged.table))
 
 
+def lead_bound(segment: SegmentMetadata) -> int | None:
+    """Return the most by which a timestamp can exceed its record's transaction id, or None if that is unknown."""
+    if not has_bounded_times(segment):
+        return None
+    return 0 if segment.status & NO_LEAD and segment.merged is None else MAX_LEAD_MS
+
+
 def with_lead(segment: SegmentMetadata, lead_ms: int | None) -> SegmentMetadata:
-    """Set `TIMES_BOUNDED` if it holds, given how far timestamps exceed transaction ids at most, or None if unknown."""
-    holds = lead_ms is not None and lead_ms <= MAX_LEAD_MS and segment.first_txid in CLOCK_TXIDS
-    return replace(segment, status=segment.status | TIMES_BOUNDED) if holds else segment
+    """Set the flags that hold, given how far timestamps exceed transaction ids at most, or None if that is unknown."""
+    if lead_ms is None or lead_ms > MAX_LEAD_MS or segment.first_txid not in CLOCK_TXIDS:
+        return segment
+    flags = TIMES_BOUNDED if lead_ms > 0 else TIMES_BOUNDED | NO_LEAD
+    return replace(segment, status=segment.status | flags)
 
 
 def encode_segment(segment: SegmentMetadata) -> bytes:

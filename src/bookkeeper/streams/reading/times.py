@@ -17,7 +17,7 @@ from ..dlsn import DLSN
 from ..formats.keyed import time_range
 from ..formats.keyed_fields import timestamps_of
 from ..formats.kinds import CLOCK_TXIDS, record_time
-from ..formats.segment import MAX_LEAD_MS, PRODUCER_STATE, SegmentMetadata, has_bounded_times
+from ..formats.segment import PRODUCER_STATE, SegmentMetadata, lead_bound
 from ..formats.stored import StoredRecords
 from ..segments.store import segments_from
 from ..segments.windows import omits_newer
@@ -94,8 +94,8 @@ class TimeSearch:
         """Return a position in a segment, and the lead of the records before it."""
         if segment.status & PRODUCER_STATE or not keyed:  # a broker's transaction id is the highest timestamp so far
             return END, 0
-        if has_bounded_times(segment):
-            return END, MAX_LEAD_MS
+        if (lead := lead_bound(segment)) is not None:
+            return END, lead
         return self._history.time_bounds.get((segment.last_number, segment.ledger_id), (segment.first, 0))
 
     async def _start(self, segment: SegmentMetadata, keyed: bool) -> DLSN | None:

@@ -36,7 +36,8 @@ class SegmentWriter:
         """The last entry that readers can see."""
         self.acknowledged_records = 0
         self.lead_ms: int | None = 0
-        """The most by which a timestamp exceeds its record's transaction id; None if that is not tracked."""
+        """The most by which a timestamp exceeds its record's transaction id; None if that is not tracked. Above
+        `MAX_LEAD_MS`, it is no longer updated."""
         self.error: StreamError | None = None
         """That of the first entry that failed."""
         self.ledger = ledger

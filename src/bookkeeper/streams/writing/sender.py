@@ -40,8 +40,9 @@ from ...runtime.waiting.backoff import Backoff, Pauses
 from ..dlsn import DLSN
 from ..errors import SegmentLimitError, StreamClosedError, TransmitError, transmit_error
 from ..formats.keyed import time_range
+from ..formats.keyed_fields import timestamps_of
 from ..formats.records import END_TXID
-from ..formats.segment import SegmentMetadata, with_lead
+from ..formats.segment import MAX_LEAD_MS, SegmentMetadata, with_lead
 from ..policies.writing import Visibility, WritePolicy
 from ..segments.recovery import recover_stream
 from ..segments.store import SegmentStore, StreamState, check_first_txid, next_number, start_sequence_id
@@ -321,7 +322,7 @@ class Sender:
         if isinstance(batch, Batch):
             offset, payloads, txids = packer.records, batch.payloads[batch.stored :], batch.txids[batch.stored :]
             entries, runs = packer.add_sets(payloads, txids[0]) if batch.as_sets else packer.add(payloads, txids)
-            self._observe(segment, payloads, txids[0])
+            self._observe(segment, payloads, txids)
         else:
             assert not self._reopen_timeout  # encoded records cannot be sent again from the middle
             offset = 0
@@ -340,10 +341,14 @@ class Sender:
                 self._roll_timer.start(self._policy.roll_age)
         segment.send(entries)
 
-    def _observe(self, segment: SegmentWriter, payloads: list[bytes], first_txid: int) -> None:
-        times = time_range(payloads) if self._keyed else None
-        if times is not None and segment.lead_ms is not None:
-            segment.lead_ms = max(segment.lead_ms, times[1] - first_txid)
+    def _observe(self, segment: SegmentWriter, payloads: list[bytes], txids: list[int]) -> None:
+        """Raise the segment's lead to that of these records. The range of their times mostly shows that it stays."""
+        if not self._keyed or segment.lead_ms is None or segment.lead_ms > MAX_LEAD_MS:
+            return
+        times = time_range(payloads)
+        if times is not None and times[1] - txids[0] > segment.lead_ms:
+            pairs = zip(timestamps_of(payloads), txids, strict=True)
+            segment.lead_ms = max([segment.lead_ms, *(time - txid for time, txid in pairs if time is not None)])
 
     def _label(self, segment: SegmentWriter) -> None:
         """Label a segment just before its first record. Only then is the previous one sure to be completed."""
