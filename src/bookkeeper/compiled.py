@@ -50,6 +50,7 @@ SOURCES = (
     "streams/formats/record_starts.py",
     "streams/formats/transcode.py",
     "streams/formats/varints.py",
+    "tables/serde/json_scanner.py",
 )
 """The compiled modules. None may define a public class: compiled classes cannot be patched or subclassed."""
 

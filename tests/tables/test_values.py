@@ -21,6 +21,7 @@ from bookkeeper.spark.errors import JobError, OptionError
 from bookkeeper.tables.columns import Columns, column_type
 from bookkeeper.tables.serde.conversions import Targets
 from bookkeeper.tables.serde.decoding import Decoding, RecordDecoder
+from bookkeeper.tables.serde.groups import SMALLEST_GROUP
 from bookkeeper.tables.serde.json_values import JsonReader
 from tests.support.apicurio import apicurio
 from tests.support.certificates import Pki
@@ -156,11 +157,11 @@ LITERALS = [
     ],
     ids=str,
 )  # fmt: skip
-def test_arrow_reads_a_value_only_as_the_single_conversion_does(kind, monkeypatch):
+def test_the_scanner_reads_a_value_only_as_the_single_conversion_does(kind, monkeypatch):
     values, known = [f'{{"é.x": {each}}}'.encode() for each in LITERALS], [("é.x", kind)]
-    batches = [[each, *neighbours] for each in values for neighbours in ([], [b"?"])]
+    batches = [[b"?", *[each] * SMALLEST_GROUP] for each in values]
     fast = [decode(*each, known=known) for each in batches]
-    monkeypatch.setattr(JsonReader, "read_plain", lambda *_: None)
+    monkeypatch.setattr(RecordDecoder, "_add_in_bulk", lambda _, records, __: records)
     assert list(map(repr, fast)) == [repr(decode(*each, known=known)) for each in batches]
 
 

@@ -10,7 +10,8 @@ import pyarrow as pa
 from .columns import OFFSET, PARTITION, TIMESTAMP, TXID
 
 POSITION = "position"
-SOURCE = pa.schema({POSITION: pa.int64(), "committed": pa.int64(), "snapshot": pa.bool_()})
+COMMITTED = "committed"
+SOURCE = pa.schema({POSITION: pa.int64(), COMMITTED: pa.int64(), "snapshot": pa.bool_()})
 """The columns with the last fields of a `Place`."""
 RESTART_MS = 60_000
 """By how much both the database's and the producer's clock must contradict two positions to show that the database's

@@ -39,6 +39,12 @@ def validity(array: pa.Array) -> Mask:
     return bits[array.offset : array.offset + len(array)].view(np.bool_)
 
 
+def truth(booleans: pa.Array) -> Mask:
+    """Return an Arrow array of booleans as a mask, with false for null."""
+    is_true: Mask = unwrap(booleans.cast(pa.uint8()), np.bool_) & validity(booleans)
+    return is_true
+
+
 def spread(values: pa.Array, valid: Mask) -> pa.Array:
     """Return an array as long as `valid`, with the values in order where it is true and nulls elsewhere."""
     if len(values) == len(valid):

@@ -75,8 +75,8 @@ class KeyedFields:
         source.end = end
         self.flags = flags
         self.is_canonical = True
-        self.time = read_i64_be(source.data, source.skip(8)) if flags & HAS_TIME else 0
-        self.key_size = self._size() if flags & HAS_KEY else 0
+        self.time = read_i64_be(source.data, source.skip(8)) if flags & HAS_TIME else i64(0)
+        self.key_size = self._size() if flags & HAS_KEY else i64(0)
         self.key_at = source.skip(self.key_size)
         self.header_count = 0
         if flags & HAS_HEADERS:

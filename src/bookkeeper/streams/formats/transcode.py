@@ -407,7 +407,7 @@ class RecordsBuilder:
                     self.span += 1
                     source.at = source.end
                     continue
-                time = txid if FIRST_CLOCK_TXID <= txid <= LAST_CLOCK_TXID else -1
+                time = txid if FIRST_CLOCK_TXID <= txid <= LAST_CLOCK_TXID else i64(-1)
                 length, max_time = len(self.out), self.max_time
                 if self._keyed:
                     fields.locate(source.at, source.end)
@@ -436,7 +436,7 @@ class RecordsBuilder:
     def _add_keyed(self, body: bytes, fields: KeyedFields, end: i64, time: i64) -> None:
         """Add a record from the located fields of a keyed stream's payload, which stops at `end`."""
         if fields.flags & HAS_TIME:
-            time = fields.time if -MAX_TIMESTAMP < fields.time < MAX_TIMESTAMP else -1
+            time = fields.time if -MAX_TIMESTAMP < fields.time < MAX_TIMESTAMP else i64(-1)
         key = body[fields.key_at : fields.key_at + fields.key_size] if fields.key_size else b""
         headers = _kafka_headers(fields) if fields.header_count else b"\0"
         self._write(time, fields.flags, key, body[fields.value_at : end], headers)

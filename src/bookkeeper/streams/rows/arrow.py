@@ -13,9 +13,6 @@ from . import vectors
 from .schema import HEADER_SIZE, StreamSchema, header_of
 from .types import DataType
 
-BYTES_PER_STEP = 200
-"""fastavro decodes about this much in the time of one vectorised step, so it gets few rows and very long arrays."""
-
 
 def arrow_schema(schema: StreamSchema) -> pa.Schema:
     return pa.schema(vectors.arrow_type(schema.row))
@@ -68,7 +65,7 @@ def _by_columns(values: pa.Array, schema: StreamSchema, wanted: DataType, partia
     data, bounds, valid = buffers.data_of(values), buffers.bounds_of(values), buffers.validity(values)
     starts, ends = bounds[:-1][valid], bounds[1:][valid]
     headers = buffers.gather(data, starts, f"S{HEADER_SIZE}")
-    reader = vectors.Reader(data, int((bounds[-1] - bounds[0]) / BYTES_PER_STEP))
+    reader = vectors.Reader(data, int((bounds[-1] - bounds[0]) / vectors.BYTES_PER_STEP))
     chunks, indexes = [], []
     for header, version in schema.by_header.items():
         rows = np.flatnonzero(headers == header)

@@ -6,6 +6,9 @@ error for unusual or malformed data, and the caller then falls back to fastavro.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
+from functools import partial
+
 import numpy as np
 import pyarrow as pa
 
@@ -32,8 +35,12 @@ ARROW: dict[str, pa.DataType] = {
 PRESENT = 2
 """The union index of a value that is not null, as a zigzag varint."""
 _VARIABLE_WIDTH = ("string", "binary", "tinyint", "smallint", "int", "bigint", "date", "timestamp", "timestamp_ntz")
+BYTES_PER_STEP = 200
+"""fastavro decodes about this much in the time of one vectorised step, so it gets few rows and very long arrays."""
 
 Parts = list[pa.Array | bytes]
+Read = Callable[[Int64s], tuple[pa.Array, Int64s]]
+"""Decodes one value at each byte offset, and also returns the offsets at which they end."""
 
 
 def arrow_type(kind: DataType) -> pa.DataType:
@@ -134,32 +141,42 @@ def _write_collections(kind: DataType, array: pa.Array) -> Parts:
     return [buffers.spread(_write_longs(counts[counts > 0]), counts > 0), blocks, b"\0"]
 
 
+class TooManyStepsError(ValueError):
+    """The values may be valid, but fastavro would decode them sooner."""
+
+
 class Reader:
     """Decodes the Avro values at given byte offsets into Arrow arrays. Raises `ValueError`, `IndexError`."""
 
     def __init__(self, data: Bytes, steps: int) -> None:
-        """Prepare to decode the Avro rows in `data`. Decoding gives up with `ValueError` after `steps` field reads."""
-        self._data = data
+        """Prepare to decode the Avro rows in `data`. Decoding gives up after `steps` field reads."""
+        self.data = data
         self._steps = steps
 
     def read(self, kind: DataType, wanted: DataType, at: Int64s) -> tuple[pa.Array, Int64s]:
         """Decode one Avro value of type `kind` at each byte offset in `at`. Return the values as an Arrow array of type
         `wanted`, and the offsets at which they end."""
-        self._steps -= 1
-        if self._steps < 0 or kind.name == "void":
+        self.count_step()
+        if kind.name == "void":
             raise ValueError("not suited to vectorised decoding")
         if wanted.name == "void":
             return pa.nulls(len(at)), self.read(kind, kind, at)[1]
         if kind.name in ("array", "map"):
-            return self._collections(kind, wanted, at)
+            readers = [self.read, self._nullable][-len(kind.fields) :]
+            return self.collections(list(map(partial, readers, kind.children, wanted.children)), wanted, at)
         if kind.name != "struct":
-            values, at = self._scalars(kind, at)
+            values, at = self.scalars(kind, at)
             return exact_cast(values, wanted), at
         fields, found = dict(wanted.fields), {}
         for name, child in kind.fields:
             found[name], at = self._nullable(child, fields.get(name, child), at)
         children = [found[name] if name in found else pa.nulls(len(at), arrow_type(fields[name])) for name in fields]
         return structs(wanted, children, len(at)), at
+
+    def count_step(self) -> None:
+        self._steps -= 1
+        if self._steps < 0:
+            raise TooManyStepsError
 
     def pick(self, row: DataType, wanted: DataType, at: Int64s) -> tuple[pa.Array, Int64s]:
         """Decode the `wanted` columns of Avro rows. Return an Arrow array and the offsets where reading ended."""
@@ -171,36 +188,41 @@ class Reader:
 
     def _skip(self, kind: DataType, at: Int64s) -> Int64s:
         """Skip an unneeded nullable field in every row, and return the byte offset at which each row continues."""
-        if kind.name not in _VARIABLE_WIDTH or (self._data.take(at) != PRESENT).any():
+        if kind.name not in _VARIABLE_WIDTH or (self.data.take(at) != PRESENT).any():
             return self._nullable(kind, kind, at)[1]
         if kind.name in ("string", "binary"):
             lengths, at = self._longs(at + 1)
             return at + lengths
         at = at + 1
         for _ in range(10):
-            if not (more := self._data.take(at) > 127).any():
+            if not (more := self.data.take(at) > 127).any():
                 return at + 1
             at += more
         raise ValueError("a varint is too long")
 
     def _nullable(self, kind: DataType, wanted: DataType, at: Int64s) -> tuple[pa.Array, Int64s]:
-        tags, at = self._data[at], at + 1
-        valid = tags == PRESENT
+        return self.union(partial(self.read, kind, wanted), wanted, at, (False, True))
+
+    def union(self, read: Read, kind: DataType, at: Int64s, branches: Sequence[bool]) -> tuple[pa.Array, Int64s]:
+        """Decode unions of null and at most one type. `branches` says for each branch whether it has that type."""
+        tags = self.data[at]
+        at = at + 1
+        valid = tags == 2 * branches.index(True) if True in branches else np.zeros(len(at), np.bool_)
         if valid.all():
-            return self.read(kind, wanted, at)
-        if tags[~valid].any():
+            return read(at)
+        if False not in branches or (tags[~valid] != 2 * branches.index(False)).any():
             raise ValueError("unknown union index")
         if not valid.any():
-            return pa.nulls(len(at), arrow_type(wanted)), at
-        values, at[valid] = self.read(kind, wanted, at[valid])
+            return pa.nulls(len(at), arrow_type(kind)), at
+        values, at[valid] = read(at[valid])
         return buffers.spread(values, valid), at
 
     def _longs(self, at: Int64s) -> tuple[Int64s, Int64s]:
-        values, at = buffers.read_varints(self._data, at)
+        values, at = buffers.read_varints(self.data, at)
         return (values >> np.uint64(1)).view(np.int64) ^ -(values.view(np.int64) & 1), at
 
-    def _scalars(self, kind: DataType, at: Int64s) -> tuple[pa.Array, Int64s]:
-        data, arrow = self._data, arrow_type(kind)
+    def scalars(self, kind: DataType, at: Int64s) -> tuple[pa.Array, Int64s]:
+        data, arrow = self.data, arrow_type(kind)
         match kind.name:
             case "boolean":
                 return pa.Array.from_buffers(arrow, len(at), [None, buffers.bitmap(data[at] != 0)]), at + 1
@@ -216,22 +238,21 @@ class Reader:
             raise ValueError("an integer is out of range")
         return buffers.wrap(narrow, arrow), at
 
-    def _collections(self, kind: DataType, wanted: DataType, at: Int64s) -> tuple[pa.Array, Int64s]:
+    def collections(self, readers: Sequence[Read], wanted: DataType, at: Int64s) -> tuple[pa.Array, Int64s]:
         """Decode arrays or maps: read every row's first element, then the second, and so on; then sort them by row."""
         counts, at = self._longs(at)
-        if counts.min() < 0 or counts.max() > self._steps:
-            raise ValueError("a sized or long block")
-        readers = [self.read, self._nullable][-len(kind.fields) :]
+        if counts.min() < 0 or counts.max() > self._steps:  # a sized or long block
+            raise TooManyStepsError
         chunks = [[pa.nulls(0, arrow_type(child))] for child in wanted.children]
         rows = filled = np.flatnonzero(counts)
         owners = [rows[:0]]
         for index in range(counts.max()):
             rows = rows[counts[rows] > index]
             owners.append(rows)
-            for read, child, target, found in zip(readers, kind.children, wanted.children, chunks, strict=True):
-                values, at[rows] = read(child, target, at[rows])
+            for read, found in zip(readers, chunks, strict=True):
+                values, at[rows] = read(at[rows])
                 found.append(values)
-        if self._data[at[filled]].any():
+        if self.data[at[filled]].any():
             raise ValueError("several blocks")
         at[filled] += 1
         order = buffers.wrap(np.argsort(np.concatenate(owners), kind="stable"))

@@ -6,12 +6,18 @@ import io
 import itertools
 import json
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import fastavro
+from fastavro.read import LOGICAL_READERS
 
 from ...streams.rows.types import DataType
 from ..columns import STRING
+from . import column_steps
+from .avro_columns import is_covered, read_avro
+from .conversions import DAY, YEARS_1_TO_9999
+from .layouts import Layout, ReadColumns, Step, value_by_value
 from .logical_types import Field, Form, Shape, list_field, logical_field, map_field, struct_field
 
 _PRIMITIVE = {
@@ -67,6 +73,10 @@ class AvroDecoder:
             raise ValueError("the value is longer than its Avro schema allows")
         return self._shape, self._row.prepared(row)
 
+    def in_bulk(self, value: bytes) -> tuple[bytes, ReadColumns] | None:  # noqa: ARG002
+        layout = self._row.layout
+        return (b"", partial(read_avro, layout)) if is_covered(layout) and not self._lacks_length else None
+
     def _tagged(self, schema: Any, siblings: Sequence[Any]) -> Any:
         """Wrap each ambiguous union branch in a record whose one field has its name. The encoding stays the same."""
         if isinstance(schema, list):
@@ -91,14 +101,17 @@ class AvroDecoder:
     def _field(self, schema: Any, within: tuple[str, ...]) -> Field:
         if isinstance(schema, list):
             branches = [branch for branch in schema if branch != "null"] or ["null"]
-            return self._field(branches[0], within) if len(branches) == 1 else Field(STRING, _as_json)
+            if len(branches) > 1:
+                return Field(STRING, _as_json)
+            field = self._field(branches[0], within)
+            return field._replace(layout=field.layout._replace(branches=tuple(each != "null" for each in schema)))
         if isinstance(schema, str):
             schema = self._named.get(schema, {"type": schema})
         plain, name = self._plain_field(schema, within), None if self._legacy else schema.get("connect.name")
         return logical_field(plain, name, schema.get("connect.parameters", {}), key=self._keys)
 
     def _plain_field(self, schema: Any, within: tuple[str, ...]) -> Field:
-        kind, logical = schema["type"], schema.get("logicalType", "")
+        kind = schema["type"]
         if kind in ("record", "error"):
             if schema["name"] in within:
                 return Field(STRING, _as_json)
@@ -108,12 +121,37 @@ class AvroDecoder:
         if kind == "array":
             return list_field(self._field(schema["items"], within))
         if kind == "map":
-            return map_field(Field(STRING), self._field(schema["values"], within))
-        if logical == "decimal" and kind in ("bytes", "fixed"):
-            decimal = DataType("decimal", (), schema["precision"], schema.get("scale", 0))
-            return Field(decimal, form=Form.NUMBER) if decimal.precision <= 38 else Field(STRING, str, Form.NUMBER)
-        form = Form.NUMBER if kind in ("float", "double") else Form.PLAIN
-        return _LOGICAL.get((kind, logical)) or Field(DataType(_PRIMITIVE[kind]), form=form)
+            field = map_field(Field(STRING, layout=Layout("string")), self._field(schema["values"], within))
+            return field._replace(layout=field.layout.then(column_steps.distinct_keys(field.kind)))
+        field = _scalar_field(kind, schema)
+        stored = Layout("int" if kind == "enum" else _PRIMITIVE[kind], size=schema["size"] if kind == "fixed" else None)
+        step = _scalar_step(kind, schema, field)
+        return field._replace(layout=stored if step is None else stored.then(step))
+
+
+def _scalar_field(kind: str, schema: Any) -> Field:
+    logical = schema.get("logicalType", "")
+    if logical == "decimal" and kind in ("bytes", "fixed"):
+        decimal = DataType("decimal", (), schema["precision"], schema.get("scale", 0))
+        return Field(decimal, form=Form.NUMBER) if decimal.precision <= 38 else Field(STRING, str, Form.NUMBER)
+    form = Form.NUMBER if kind in ("float", "double") else Form.PLAIN
+    return _LOGICAL.get((kind, logical)) or Field(DataType(_PRIMITIVE[kind]), form=form)
+
+
+def _scalar_step(kind: str, schema: Any, field: Field) -> Step | None:
+    """Return what converts a column of stored values as fastavro and the field convert one, if anything must."""
+    logical = schema.get("logicalType", "")
+    if kind == "enum":
+        return column_steps.symbol_from_index(schema["symbols"])
+    if (read := LOGICAL_READERS.get(f"{kind}-{logical}")) is None:
+        return None
+    if field.kind.name == "decimal":
+        return column_steps.decimal_from_bytes(field.kind)
+    if field.kind.name == "date":
+        return column_steps.date_from_number(range(YEARS_1_TO_9999.start // DAY, YEARS_1_TO_9999.stop // DAY))
+    if field.kind.name in ("timestamp", "timestamp_ntz"):
+        return column_steps.time_from_number(field.kind, 10**6 if logical.endswith("millis") else 1000, YEARS_1_TO_9999)
+    return value_by_value(field.kind, lambda value: field.prepared(read(value, schema, None)))
 
 
 def _is_filled(field: dict[str, Any]) -> bool:

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from ...streams.rows.types import DataType
 from .conversions import Convert
+from .layouts import Layout, Step
 from .logical_types import Field, Form, Shape, list_field, logical_field, map_field, struct_field
 
 START = r'^\s*\{\s*"schema"\s*:\s*'
@@ -73,7 +74,7 @@ class Wrappers:
                 plain = struct_field({each["field"]: self._field(each) for each in schema["fields"]}, filled)
             case "array":
                 items = list_field(self._field(schema["items"]))
-                plain = Field(items.kind, lambda value: items.prepared(_only(list)(value)), items.form)
+                plain = items._replace(prepare=lambda value: items.prepared(_only(list)(value)))
             case "map":
                 plain = map_field(self._field(schema["keys"]), self._field(schema["values"]))
             case scalar:
@@ -99,12 +100,14 @@ def _bytes(value: Any) -> bytes | Decimal:
     return base64.b64decode(value, validate=True) if isinstance(value, str) else Decimal(value)
 
 
+_FLOAT = DataType("float")
+_TO_FLOAT = Step(_FLOAT, lambda doubles: doubles.cast("float32", safe=False))
 _SCALARS = {
-    **dict.fromkeys(("int8", "int16", "int32"), Field(DataType("int"), _only(int))),
-    "int64": Field(DataType("bigint"), _only(int)),
-    "float": Field(DataType("float"), float, Form.NUMBER),
-    "double": Field(DataType("double"), float, Form.NUMBER),
-    "boolean": Field(DataType("boolean"), _only(bool)),
-    "string": Field(DataType("string"), _only(str)),
-    "bytes": Field(DataType("binary"), _bytes),
+    **dict.fromkeys(("int8", "int16", "int32"), Field(DataType("int"), _only(int), layout=Layout("int"))),
+    "int64": Field(DataType("bigint"), _only(int), layout=Layout("bigint")),
+    "float": Field(_FLOAT, float, Form.NUMBER, layout=Layout("double").then(_TO_FLOAT)),
+    "double": Field(DataType("double"), float, Form.NUMBER, layout=Layout("double")),
+    "boolean": Field(DataType("boolean"), _only(bool), layout=Layout("boolean")),
+    "string": Field(DataType("string"), _only(str), layout=Layout("string")),
+    "bytes": Field(DataType("binary"), _bytes, layout=Layout("binary")),
 }

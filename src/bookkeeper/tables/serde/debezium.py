@@ -6,9 +6,18 @@ import base64
 import hashlib
 import json
 import uuid
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import lru_cache
 from typing import Any, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from ...streams.formats import buffers
+from ...streams.formats.buffers import Mask
+from ..columns import children_of
 
 NEW_KEY_HEADER = "__debezium.newkey"
 """Marks the deletion with which the change of a primary key starts. The insertion has the same source position."""
@@ -20,6 +29,15 @@ _SCALARS = {_TEXT, base64.b64encode(_BYTES).decode(), _BYTES.hex(), f'{{"{_TEXT}
 _UUID = str(uuid.UUID(bytes=hashlib.md5(_BYTES, usedforsecurity=False).digest(), version=3))
 _LISTS = [*([each] for each in (*_SCALARS, _BYTES, _UUID, (_TEXT, _TEXT))), list(_BYTES), list(map(str, _BYTES))]
 _PLACEHOLDERS: dict[type, Any] = {str: _SCALARS, bytes: [_BYTES], list: _LISTS, dict: [{_TEXT: _TEXT}]}
+
+DELETED_FIELD, OPERATION_FIELD = "__deleted", "__op"
+"""What a flattened event can have besides its row."""
+ROW_FIELDS = ("before", "after")
+TABLE_FIELDS = ("name", "db", "schema", "table")
+PLACE_FIELDS = ("file", "pos", "lsn", "scn", "sequence", "ts_ms")
+"""These two are all the fields of an event's `source` that `change_of` reads."""
+_OFFSET_BITS = 40
+"""The bits of a position for the offset within a file of MySQL's log."""
 
 
 class Source(NamedTuple):
@@ -48,11 +66,21 @@ class Change(NamedTuple):
     before: Any = None
 
     @property
+    def is_incomplete(self) -> bool:
+        """Whether a null in the row may stand for an unchanged value."""
+        return self.may_omit and self.operation == "u"
+
+    @property
     def source(self) -> tuple[int | None, int | None, bool]:
         return self.position, self.committed, self.operation == "r"
 
 
 TOMBSTONE = Change("d", None)
+
+
+def row_field(operation: str) -> str:
+    """Return the field of an event that has the row of its change."""
+    return "before" if operation == "d" else "after"
 
 
 def change_of(event: Any) -> Change:
@@ -63,7 +91,7 @@ def change_of(event: Any) -> Change:
         raise ValueError("the value has no field op; omit --debezium for flattened events")
     if operation not in ("c", "r", "u", "d", "t"):
         raise ValueError(f"Debezium's operation {operation!r:.20} is not supported")
-    row = event.get("before" if operation == "d" else "after")
+    row = event.get(row_field(operation))
     if row is None and operation not in ("d", "t"):
         raise ValueError("the change event has no field after")
     if not isinstance(row, dict | None):
@@ -72,7 +100,7 @@ def change_of(event: Any) -> Change:
     before = event.get("before")
     may_omit = "lsn" in source and before is None
     try:
-        table = _source(source.get("name"), source.get("db"), source.get("schema"), source.get("table"))
+        table = _source(*map(source.get, TABLE_FIELDS))
     except TypeError:
         raise ValueError("the field source must name its table with text") from None
     return Change(operation, row, _position(source), _integer(source.get("ts_ms")), may_omit, table, before)
@@ -89,10 +117,62 @@ def unavailable_fields(row: dict[str, Any]) -> list[str]:
     return [name for name, value in row.items() if value in _PLACEHOLDERS.get(type(value), ())]
 
 
+def may_be_unavailable(values: pa.Array) -> Mask:
+    """Select the values of a column among which `unavailable_fields` would find all its placeholders."""
+    kind = values.type
+    if kind in (pa.string(), pa.binary()):
+        return buffers.truth(pc.is_in(values, pa.array([*_SCALARS, _UUID], pa.string()).cast(kind)))
+    if pa.types.is_struct(kind) and _TEXT in children_of(values):
+        return buffers.validity(values)
+    if not (pa.types.is_list(kind) or pa.types.is_map(kind)):
+        return np.zeros(len(values), np.bool_)
+    lengths = buffers.lengths_of(values)
+    selected: Mask = lengths == len(_BYTES)
+    items = values.keys if pa.types.is_map(kind) else values.values
+    selected[lengths == 1] = may_be_unavailable(items)[buffers.bounds_of(values)[:-1][lengths == 1]]
+    return selected
+
+
+def places_of(sources: Mapping[str, pa.Array], count: int) -> tuple[pa.Array, pa.Array]:
+    """Return the `position` and `committed` of many changes, given their `PLACE_FIELDS` as text or integers.
+
+    An absent field counts as null here, so there must not be both `lsn` and `scn`.
+    """
+    assert not {"lsn", "scn"} <= sources.keys()
+    files = sources.get("file", pa.nulls(count))
+    positions = None
+    if files.null_count == count:
+        numbers = sources.get("lsn", sources.get("scn", pa.nulls(count)))
+        if not numbers.null_count or "sequence" not in sources:
+            positions = _integers(numbers)
+    elif not files.null_count and "pos" in sources:
+        positions = _binlog_positions(files, sources["pos"])
+    if positions is None:
+        positions = pa.array(list(map(_position, pa.record_batch(dict(sources)).to_pylist())), pa.int64())
+    return positions, _integers(sources.get("ts_ms", pa.nulls(count)))
+
+
+def _integers(values: pa.Array) -> pa.Array:
+    if pa.types.is_string(values.type):
+        return pa.array(list(map(_integer, values.to_pylist())), pa.int64())
+    numbers = values.cast(pa.int64())
+    return pc.if_else(pc.greater_equal(numbers, 0), numbers, None)
+
+
+def _binlog_positions(files: pa.Array, offsets: pa.Array) -> pa.Array | None:
+    """Add each offset to the position at which its file starts. Return None unless all are as MySQL writes them."""
+    coded = pc.dictionary_encode(files)
+    starts = [_position({"file": each, "pos": 0}) for each in coded.dictionary.to_pylist()]
+    numbers = _integers(offsets)
+    if None in starts or numbers.null_count or pc.max(numbers).as_py() >> _OFFSET_BITS:
+        return None
+    return pc.add(pa.array(starts, pa.int64()).take(coded.indices), numbers)
+
+
 def _position(source: dict[str, Any]) -> int | None:
     with suppress(ValueError, TypeError, LookupError, AttributeError):
         if source.get("file"):  # MySQL and MariaDB
-            return _integer((int(source["file"].rpartition(".")[2]) << 40) + int(source["pos"]))
+            return _integer((int(source["file"].rpartition(".")[2]) << _OFFSET_BITS) + int(source["pos"]))
         found = source.get("lsn", source.get("scn"))
         return _integer(json.loads(source["sequence"])[-1] if found is None else found)
     return None

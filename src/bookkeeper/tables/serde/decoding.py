@@ -1,12 +1,13 @@
 """Turns records into table rows, and sets aside those that cannot be decoded or do not fit the table.
 
-Plain JSON and typed rows are decoded many at a time, and everything else one record at a time. The first record with
-a new column decides its type.
+The rules are written for one record at a time, and the first record with a new column decides its type. Most records
+need no decision of their own, and are decoded many at a time: `sources` turns them into columns, `groups` finds those
+that the rules treat alike, and the rules then see only the first of each group.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -20,6 +21,8 @@ from ... import SchemaError, StreamSchema
 from ...ingest.parsing.json_rows import json_text
 from ...spark.errors import JobError
 from ...spark.streaming.subscription import topic_partition
+from ...streams.formats import buffers
+from ...streams.formats.buffers import Int64s, Mask
 from ...streams.rows.arrow import decode_rows
 from ...streams.rows.types import DataType, struct_of
 from ...streams.rows.vectors import arrow_type
@@ -42,18 +45,32 @@ from ..columns import (
     column_type,
 )
 from ..naming import Naming
-from ..ordering import SOURCE, Place, places
-from .connect_values import START, Wrappers
+from ..ordering import COMMITTED, POSITION, SOURCE, Place, places
+from .connect_values import Wrappers
 from .conversions import Targets
-from .debezium import NEW_KEY_HEADER, OLD_KEY_HEADER, TOMBSTONE, Change, Source, change_of, unavailable_fields
+from .debezium import (
+    DELETED_FIELD,
+    NEW_KEY_HEADER,
+    OLD_KEY_HEADER,
+    OPERATION_FIELD,
+    TOMBSTONE,
+    Change,
+    Source,
+    change_of,
+    row_field,
+    unavailable_fields,
+)
+from .groups import SMALLEST_GROUP, Group, Run, groups_of, without_doubts
 from .json_values import JsonReader, parse_json
 from .key_kinds import Comparison
 from .keys import Keys
+from .layouts import BAD_VALUE
 from .logical_types import Shape
 from .long_values import LongValues
 from .omission import Omission, is_wrapper, key_field_error
 from .registry import FRAME_BYTES, Registry
 from .sightings import Numbered, Sightings
+from .sources import Sources
 
 READ_COLUMNS = ("stream", "sequence_id", "txid", "timestamp", "key", "payload")
 """The connector's columns that decoding needs."""
@@ -67,7 +84,7 @@ SAMPLE_RECORDS = 16
 REVEALING_CHARACTERS = 6
 """The length from which a value is unlikely to be part of a key by chance."""
 FIRST_STEP, MAX_STEP = 16, 4096
-"""How many records are converted singly before Arrow's parser gets the rest again, with the fields that they had."""
+"""How many records are converted singly before the rest are tried in bulk again, with what those have shown."""
 
 LEGACY_NOTICE = (
     "release 0.4.0 created it, so it lacks Connect's types, the names of Avro's union branches and columns of only "
@@ -79,7 +96,6 @@ PLACEHOLDER_NOTICE = (
 )
 _NO_KEY = "the record has no key, which the mode latest needs"
 _NO_PRIMARY_KEY = "; store a table without a primary key with --mode append, and exclude it from any pattern"
-_BAD = (ValueError, ArithmeticError, RecursionError, SchemaError, pa.ArrowTypeError, pa.ArrowNotImplementedError)
 
 
 @dataclass(frozen=True)
@@ -124,7 +140,7 @@ class RecordDecoder:
         self._decoding, self._registry, self._wrappers = decoding, registry, Wrappers()
         self._json = JsonReader(decoding.columns, decoding.targets, decoding.naming, self._admit, decoding.omission)
         self._type_errors: dict[DataType, str | None] = {}
-        self._json_frames: set[bytes] = set()
+        self._sources = Sources(self._json, debezium=decoding.debezium)
         self.columns = decoding.columns
         self.rows: list[pa.RecordBatch] = []
         self.dead_letters: list[pa.RecordBatch] = []
@@ -143,14 +159,11 @@ class RecordDecoder:
             schema = self._decoding.schemas.get(stream)
             if self._decoding.omission.names:
                 self._check_keys(rest, schema)
-            if self._decoding.debezium:
-                self._add_singly(rest, schema)
-            elif schema is None:
-                self._add_json(rest)
-            else:
+            if schema is not None and not self._decoding.debezium:
                 regular = self._regular(rest)
                 self._add_typed(_where(rest, regular), schema)
-                self._add_singly(rest.filter(pc.invert(regular)), schema)
+                rest = rest.filter(pc.invert(regular))
+            self._add_any(rest, schema)
         if self._registry is not None and self._registry.lost_meaning:
             self.notices.add(LEGACY_NOTICE)
 
@@ -163,7 +176,7 @@ class RecordDecoder:
         for record in records.select(["key", "payload"])[: SAMPLE_RECORDS * bool(self._decoding.unchecked)].to_pylist():
             decoded = record["key"] and keys.value(record["key"])
             parts = set(map(as_text, decoded.values() if isinstance(decoded, dict) else [decoded]))
-            with suppress(*_BAD):
+            with suppress(*BAD_VALUE):
                 values = omission.found_in(self._change(record["payload"], schema)[1].row)
                 self.equals_key |= {(name, _reveals(parts, value)) for name, value in values if value is not None}
 
@@ -172,7 +185,7 @@ class RecordDecoder:
         for stream in pc.unique(records.column("stream")).to_pylist():
             some = _where(records, pc.equal(records.column("stream"), stream))
             for number, value in enumerate(some.column("payload").to_pylist()):
-                with suppress(*_BAD):
+                with suppress(*BAD_VALUE):
                     self.sightings.add(number, *self._change(value, self._decoding.schemas.get(stream)))
             self.sightings.locate(partial(self._places, some))
 
@@ -184,31 +197,81 @@ class RecordDecoder:
         values = records.column("payload")
         self._store(records, lambda part: decode_rows(values[part], schema).to_struct_array())
 
-    def _add_json(self, records: pa.RecordBatch) -> None:
-        step, tried = FIRST_STEP, Columns()
+    def _add_any(self, records: pa.RecordBatch, schema: StreamSchema | None) -> None:
+        """Add records in bulk where that is possible. The first of the others may make it possible for more."""
+        step = FIRST_STEP
+        tried = None
         while len(records):
-            if self._json.seen != tried:
-                tried, records = self._json.seen, self._add_plain_json(records)
-            self._add_singly(records[:step], None)
-            records, step = records[step:], step * 8
+            learned = self._sources.version, self._json.seen, len(self._type_errors), len(self.long_values.fields)
+            if learned != tried and len(records) >= SMALLEST_GROUP:
+                tried = learned
+                records = self._add_in_bulk(records, schema)
+            self._add_singly(records[:step], schema)
+            records = records[step:]
+            step *= 8
 
-    def _add_plain_json(self, records: pa.RecordBatch) -> pa.RecordBatch:
-        """Add the records that Arrow can parse, and return the others."""
-        values, regular = records.column("payload"), self._regular(records)
-        fields = dict(self._json.seen.row.fields)
-        if self._decoding.omission.names and is_wrapper(fields):  # Arrow would keep the payload's omitted fields
-            return records
-        if "schema" in fields:
-            regular = pc.and_not_kleene(regular, pc.match_substring_regex(values, START))
-        if regular.false_count:
-            values = pc.if_else(regular, values, b"")
-        if self._json_frames:
-            framed = pc.is_in(pc.binary_slice(values, 0, FRAME_BYTES), pa.array(self._json_frames))
-            values = pc.if_else(framed, pc.binary_replace_slice(values, 0, FRAME_BYTES, b""), values)
-        if (found := self._json.read_plain(values)) is None:
-            return records
-        self._store(_where(records, found[0]), found[1].__getitem__)
-        return records.filter(pc.invert(found[0]))
+    def _add_in_bulk(self, records: pa.RecordBatch, schema: StreamSchema | None) -> pa.RecordBatch:
+        """Add the records that need no decision of their own, and return the others."""
+        left = np.ones(len(records), np.bool_)
+        ordinary = ~_has_any_header(records, (OLD_KEY_HEADER, NEW_KEY_HEADER))
+        if self._decoding.latest:
+            ordinary &= buffers.validity(records.column("key"))
+        for run in self._sources.runs(records.column("payload"), ordinary, only_tombstones=schema is not None):
+            by_kind: dict[tuple[DataType, str | None], list[Group]] = {}
+            for group in self._decided(records, run, schema):
+                field = None if group.change.row is None else self._row_field(group.change)
+                by_kind.setdefault((self._kind(group.shape), field), []).append(group)
+            for (kind, field), groups in by_kind.items():
+                rows = pa.nulls(len(run.numbers), arrow_type(kind)) if field is None else run.rows(field, kind)
+                if self._is_from_database(groups[0].shape) and isinstance(groups[0].change.row, dict):
+                    groups = without_doubts(groups, self._kept_columns(rows), self.long_values, self._decoding.carried)
+                if groups:
+                    left[self._store_groups(records, run, groups, rows)] = False
+        return records if left.all() else records.filter(buffers.wrap(left.view(np.uint8)).cast(pa.bool_()))
+
+    def _decided(self, records: pa.RecordBatch, run: Run, schema: StreamSchema | None) -> Iterator[Group]:
+        """Apply the rules to the first record of each group, and yield the groups that they accept as they are."""
+        for members in groups_of(run):
+            try:
+                shape, change = self._change(records.column("payload")[run.numbers[members[0]]].as_py(), schema)
+            except BAD_VALUE:
+                continue
+            is_admitted = shape is None or self._type_errors.get(shape.kind, "") is None
+            hides_omitted = bool(self._decoding.omission.names) and is_wrapper(dict(self._kind(shape).fields))
+            if is_admitted and not hides_omitted and change.operation != "t":
+                yield Group(members, shape, change)
+
+    def _kind(self, shape: Shape | None) -> DataType:
+        return self._json.seen.row if shape is None else shape.kind
+
+    def _row_field(self, change: Change) -> str:
+        """Return the field of a value that has the row, or "" if that is the whole value."""
+        return row_field(change.operation) if self._decoding.debezium else ""
+
+    def _kept_columns(self, rows: pa.StructArray) -> dict[str, pa.Array]:
+        """Return the fields of rows, with nulls for those that are omitted."""
+        omits = self._decoding.omission.omits
+        return {name: pa.nulls(len(rows)) if omits(name) else each for name, each in children_of(rows).items()}
+
+    def _store_groups(self, records: pa.RecordBatch, run: Run, groups: Sequence[Group], rows: pa.Array) -> Int64s:
+        """Add the members of groups with rows of one type, in their order. Return their numbers among the records."""
+        owners = np.full(len(rows), -1, np.int32)
+        for index, group in enumerate(groups):
+            owners[group.members] = index
+        members = np.flatnonzero(owners >= 0)
+        descriptions = pa.array([_description(each.change) for each in groups], pa.struct([*CHANGE, *EVENT]))
+        changes = children_of(descriptions.take(buffers.wrap(owners[members])))
+        if groups[0].change.table is not None and self._decoding.debezium:
+            position, committed = (_taken(each, members) for each in run.places)
+            changes |= {POSITION: position, COMMITTED: committed, SOURCE_POSITION: position}
+        numbers = run.numbers[members]
+        self._store(_taken(records, numbers), _as_struct(_taken(rows, members)).__getitem__, pa.record_batch(changes))
+        if self._decoding.latest:
+            ends = {int(run.numbers[each.members[end]]) for each in groups if each.change.table for end in (0, -1)}
+            for number in sorted(ends):
+                self.sightings.add(number, *self._change(records.column("payload")[number].as_py(), None))
+            self.sightings.locate(partial(self._places, records))
+        return numbers
 
     def _add_singly(self, records: pa.RecordBatch, schema: StreamSchema | None) -> None:
         for start in range(0, len(records), MAX_STEP):
@@ -230,7 +293,7 @@ class RecordDecoder:
                         groups.setdefault(id(kind), (kind, []))[1].append(row)
                     if self._decoding.latest:
                         self.sightings.add(number, shape, change)
-                except _BAD as error:
+                except BAD_VALUE as error:
                     causes[number] = str(error)
             self.sightings.locate(partial(self._places, some))
             self._reject(some.take(np.fromiter(causes, int)), list(causes.values()))
@@ -246,12 +309,13 @@ class RecordDecoder:
         shape, row = self._decode(value) if schema is None else (Shape(schema.row), schema.decode(value))
         if self._decoding.debezium:
             change = change_of(row)
+            if shape is None and row is not None:
+                self._sources.add_envelope(row)
             if change.row is None or (change.operation == "d" and self._decoding.latest):
                 return Shape(NO_FIELDS), change if change.row is None else change._replace(row=None)
-            part = "before" if change.operation == "d" else "after"
-            return shape and Shape(dict(shape.kind.fields)[part], filled=shape.filled), change
+            return shape and Shape(dict(shape.kind.fields)[row_field(change.operation)], filled=shape.filled), change
         if shape is not None and shape.from_connect:
-            rewritten = isinstance(row, dict) and row.get("__deleted") in ("true", True) and not self._decoding.legacy
+            rewritten = isinstance(row, dict) and row.get(DELETED_FIELD) in ("true", True) and not self._decoding.legacy
             if row is None or rewritten:
                 return shape, Change("d", None if self._decoding.latest else row)
         if row is None and (shape is None or shape.kind.name == "struct"):
@@ -259,7 +323,7 @@ class RecordDecoder:
         flattened = shape is not None and shape.from_connect and shape.name.rpartition(".")[2] == "Value"
         if not flattened or not isinstance(row, dict):
             return shape, Change("u", row)
-        return shape, Change("r" if row.get("__op") == "r" else "u", row, may_omit=True, table=Source())
+        return shape, Change("r" if row.get(OPERATION_FIELD) == "r" else "u", row, may_omit=True, table=Source())
 
     def _decode(self, value: bytes) -> tuple[Shape | None, Any]:
         if len(value) >= FRAME_BYTES and value[0] == 0:
@@ -268,25 +332,34 @@ class RecordDecoder:
                 raise ValueError(
                     f"the value names schema {int.from_bytes(frame)} of a schema registry; give the registry's URL"
                 )
-            if (decode := self._registry.decoder(int.from_bytes(frame))) is not None:
-                return decode(body)
-            self._json_frames.add(frame)
-            return None, parse_json(body)
-        if (wrapper := self._wrappers.of(value)) is not None and wrapper.field is not None:
+            if (decode := self._registry.decoder(int.from_bytes(frame))) is None:
+                self._sources.add_json(frame)
+                return None, parse_json(body)
+            shape, row = decode(body)
+            self._sources.add_registered(frame, decode, body, shape)
+            return shape, row
+        wrapper = self._wrappers.of(value)
+        if wrapper is not None and wrapper.field is not None:
             if not self._decoding.legacy:
+                self._sources.add_connect(wrapper)
                 return wrapper.decode(value)
             self.notices.add(LEGACY_NOTICE)
             if wrapper.payload(value).strip() == b"null":
                 return Shape(NO_FIELDS, from_connect=True), None
-        return None, parse_json(wrapper.payload(value) if wrapper and self._decoding.debezium else value)
+        if wrapper is not None and self._decoding.debezium:
+            self._sources.add_json(wrapper.prefix, is_wrapped=True)
+            return None, parse_json(wrapper.payload(value))
+        return None, parse_json(value)
+
+    def _is_from_database(self, shape: Shape | None) -> bool:
+        return self._decoding.debezium or (shape is not None and shape.from_connect)
 
     def _row(self, records: pa.RecordBatch, number: int, shape: Shape | None, change: Change) -> _Row:
         decoding, row, deleted = self._decoding, self._decoding.omission.of_value(change.row), change.operation == "d"
-        from_database = decoding.debezium or (shape is not None and shape.from_connect)
-        omitted = unavailable_fields(row) if from_database and isinstance(row, dict) else []
+        omitted = unavailable_fields(row) if self._is_from_database(shape) and isinstance(row, dict) else []
         if change.may_omit and isinstance(row, dict):
             moved = change.operation == "c" and None in row.values() and _has_header(records, number, OLD_KEY_HEADER)
-            incomplete = moved or change.operation == "u"
+            incomplete = moved or change.is_incomplete
             self.long_values.add(row, omitted, incomplete=incomplete)
             if incomplete and decoding.carried:
                 omitted += [name for name in decoding.carried if name in row and row[name] is None]
@@ -299,9 +372,7 @@ class RecordDecoder:
         if deleted and change.position is not None:
             rekeyed = _has_header(records, number, NEW_KEY_HEADER)
         row = self._json.convert(row) if shape is None else row
-        operation = None if change is TOMBSTONE else change.operation
-        event = operation, change.position, change.table and change.table.name
-        return _Row(number, row, (deleted, *change.source, columns or None, rekeyed, *event))
+        return _Row(number, row, _description(change, columns, rekeyed=rekeyed))
 
     def _places(self, records: pa.RecordBatch, events: Sequence[Numbered]) -> Iterable[Place]:
         if not events:
@@ -319,7 +390,7 @@ class RecordDecoder:
             some = records[part := parts.pop()]
             try:
                 self._admit(Columns.of(values := self._fitted(build(part))))
-            except _BAD as error:
+            except BAD_VALUE as error:
                 if len(some) == 1:
                     self._reject(some, [str(error)])
                 else:
@@ -396,8 +467,15 @@ class RecordDecoder:
                 return None, cause
             row = self._decoding.omission.of_value(change.row, unchecked=True)
             return (json_text(row) if shape is None else as_text(row)).encode(errors="backslashreplace"), cause
-        except _BAD:  # after a colon, and in a library's message, the cause may quote the value
+        except BAD_VALUE:  # after a colon, and in a library's message, the cause may quote the value
             return None, cause.partition(":")[0] if cause.startswith("the ") else "the value cannot be decoded"
+
+
+def _description(change: Change, unavailable: Sequence[str] = (), *, rekeyed: bool = False) -> tuple[Any, ...]:
+    """Return the values of the columns `CHANGE` and `EVENT`."""
+    operation = None if change is TOMBSTONE else change.operation
+    event = operation, change.position, change.table and change.table.name
+    return change.operation == "d", *change.source, unavailable or None, rekeyed, *event
 
 
 def _reveals(key_parts: set[str], value: Any) -> bool:
@@ -412,11 +490,30 @@ def _has_header(records: pa.RecordBatch, number: int, name: str) -> bool:
     return headers is not None and name in headers.field("key").to_pylist()
 
 
+def _has_any_header(records: pa.RecordBatch, names: Sequence[str]) -> Mask:
+    found = np.zeros(len(records), np.bool_)
+    if "headers" in records.schema.names:
+        headers = records.column("headers")
+        matches = buffers.truth(pc.is_in(headers.flatten().field("key"), pa.array(names)))
+        found[np.repeat(np.arange(len(records)), buffers.lengths_of(headers))[matches]] = True
+    return found
+
+
+def _taken(values: Any, indexes: Int64s) -> Any:
+    """Select by ascending indexes, without a copy if they are consecutive."""
+    if indexes[-1] - indexes[0] == len(indexes) - 1:
+        return values[int(indexes[0]) : int(indexes[-1]) + 1]
+    return values.take(buffers.wrap(indexes))
+
+
 def _where(records: pa.RecordBatch, wanted: pa.Array) -> pa.RecordBatch:
     return records if wanted.false_count == 0 else records.filter(wanted)
 
 
 def _array(values: Sequence[Any], kind: DataType, part: slice) -> pa.StructArray:
-    """Build the rows of some values. One that is no struct becomes the column `value`."""
-    rows = pa.array(values[part], arrow_type(kind))
-    return rows if kind.name == "struct" else pa.StructArray.from_arrays([rows], ["value"])
+    return _as_struct(pa.array(values[part], arrow_type(kind)))
+
+
+def _as_struct(values: pa.Array) -> pa.StructArray:
+    """Return values as rows. One that is no struct becomes the column `value`."""
+    return values if pa.types.is_struct(values.type) else pa.StructArray.from_arrays([values], ["value"])

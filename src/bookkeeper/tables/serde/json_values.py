@@ -1,29 +1,21 @@
 """Decodes JSON values, each straight to the types of its columns, so that no row depends on its neighbours.
 
-`JsonReader.convert` decides what a value means, and learns the fields from the values that it sees. Arrow's parser is
-much faster, but rejects a whole batch for one value. So a regular expression selects the values that have only
-known fields, in forms that both read alike.
+`JsonReader.convert` decides what a value means, and learns the fields from the values that it sees. Its `layout` covers
+the values that have only known fields, in their usual forms.
 """
 
 from __future__ import annotations
 
 import json
 import math
-import re
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from decimal import Decimal
-from itertools import groupby
 from typing import Any
-
-import pyarrow as pa
-import pyarrow.compute as pc
-import pyarrow.json
 
 from ...ingest.parsing.json_rows import Number
 from ...streams.rows.types import DataType, array_of, map_of, struct_of
-from ...streams.rows.vectors import arrow_type
 from ..columns import (
     EXACT_IN_DOUBLE,
     MAX_DEPTH,
@@ -35,39 +27,17 @@ from ..columns import (
     Path,
     TypeConflictError,
     advice,
-    assembled,
-    children_of,
-    fields_of,
     walk,
     widened,
-    with_fields,
 )
 from ..naming import Naming
+from . import column_steps
 from .conversions import TIMES, Convert, Targets
+from .json_scanner import DOUBLE_DIGITS
+from .layouts import UNCOVERED, Layout
 from .omission import Omission
 
-DOUBLE_DIGITS = 17
-"""The most significant digits with which programs print a double."""
 _BIGINT, _DOUBLE, _BOOLEAN = DataType("bigint"), DataType("double"), DataType("boolean")
-
-_DATE, _TIME = r"[12]\d{3}-(?:0[1-9]|1[012])-[0-3]\d", r"[T ](?:[01]\d|2[0-3]):[0-5]\d:[0-5]\d(?:\.\d{1,9})?"
-_INTEGER = r"(?:0|-?[1-9]\d{0,14}|[1-8]\d{15})"
-_LARGE_INTEGER = r"(?:0|-?[1-9]\d{0,17}|[1-8]\d{18})"
-_FRACTIONS = "|".join(rf"[1-9]\d{{{whole - 1}}}\.\d{{1,{DOUBLE_DIGITS - whole}}}" for whole in range(1, 12))
-_PLAIN = {
-    "boolean": "true|false",
-    "int": r"0|-?[1-9]\d{0,8}",
-    "bigint": _INTEGER,
-    "double": rf"{_INTEGER}|-?(?:0\.0{{0,4}}\d{{1,17}}|{_FRACTIONS})(?:[eE][-+]?\d\d?)?",
-    "string": r'"(?:[^"\\\x00-\x1f]|\\["\\/bfnrtu])*"',
-    "date": f'"{_DATE}"',
-    "timestamp": rf'"{_DATE}{_TIME}(?:Z|[-+][01]\d:[0-5]\d)?"',
-    "timestamp_ntz": f'"{_DATE}{_TIME}"',
-}
-_STRICT = ("boolean", "int", "bigint", "string", "struct", "array")
-"""The types for which Arrow's parser itself rejects whatever it would read differently."""
-_TEXT = r'"(?:[^"\\]|\\.)*"'
-_WRONG_COMMA = rf'^(?:[^"]|{_TEXT})*(?:,\s*[}}\]]|(?:{_TEXT}|[\w}}\]])(?:\s*["{{\[]|\s+[-\w]))'
 
 
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
@@ -108,8 +78,6 @@ class JsonReader:
         self.seen = known
         """The table's columns, and the other fields so far under their names in the records."""
         self._convert = self._converter(known.row, (), known.large)
-        self._misfit: Columns | None = None
-        """The fields with which Arrow's parser has last rejected unselected values."""
 
     def expect(self, row: DataType) -> None:
         """Use the types that other records have given to new columns, as the next batch will."""
@@ -196,49 +164,27 @@ class JsonReader:
             return _double(path, self._targets.is_declared(path))
         return _unchanged({STRING: str, _BOOLEAN: bool}.get(kind))
 
-    def read_plain(self, values: pa.Array) -> tuple[pa.BooleanArray, pa.StructArray] | None:
-        """Select and decode the values that Arrow reads as `convert` would. Returns None if there are none."""
-        if self.seen != self._misfit and all(kind.name in _STRICT for _, kind in walk(self.seen.row)):
-            try:
-                return self._read(values, pc.not_equal(values, b""))
-            except pa.ArrowInvalid:
-                self._misfit = self.seen
-        try:
-            plain = pc.match_substring_regex(values.view(pa.string()), rf"^\s*{self._pattern(self.seen.row, ())}\s*$")
-            try:
-                return self._read(values, plain)
-            except pa.ArrowInvalid:  # the pattern would double with each level if it checked commas
-                return self._read(values, pc.and_not(plain, pc.match_substring_regex(values, _WRONG_COMMA)))
-        except pa.ArrowInvalid:  # a rare error that the patterns let pass, such as a repeated key
-            return None
+    def layout(self) -> Layout:
+        """Return the layout of the values that `convert` takes without learning or refusing anything."""
+        return self._layout(self.seen.row, ())
 
-    def _read(self, values: pa.Array, plain: pa.BooleanArray) -> tuple[pa.BooleanArray, pa.StructArray] | None:
-        if not plain.true_count:
-            return None
-        return plain, _read(values.filter(plain) if plain.false_count else values, arrow_type(self.seen.row))
-
-    def _pattern(self, kind: DataType, path: Path | None) -> str:
+    def _layout(self, kind: DataType, path: Path | None) -> Layout:
         if path is None:
-            return _PLAIN["string"]
-        if kind.name in ("struct", "array"):
-            inner = {name: f"(?:null|{self._pattern(each, self._within(path, name))})" for name, each in kind.fields}
-            if kind.name == "array":
-                return rf"\[\s*(?:{inner['element']}\s*(?:,\s*)?)*\]"
-            alike = groupby(sorted(inner, key=lambda name: (inner[name], name)), inner.get)
-            members = "|".join(rf"(?:{'|'.join(map(_name_pattern, names))})\s*:\s*{each}" for each, names in alike)
-            return rf"\{{\s*(?:(?:{members})\s*(?:,\s*)?)*\}}"
+            return Layout("scalar")
+        if kind.name == "map" and kind.children[0] != STRING:
+            return UNCOVERED
+        if kind.name in NESTED:
+            members = {name: self._layout(each, self._within(path, name)) for name, each in kind.fields}
+            return Layout(kind.name, members, keeps_nulls=False)
+        if kind == STRING:
+            return Layout("scalar" if self._is_parsed(kind, path) else "string")
+        if kind == _BIGINT:
+            return Layout("bigint", limit=None if ".".join(path) in self.seen.large else EXACT_IN_DOUBLE)
+        if kind.name in TIMES:
+            return Layout("string").then(column_steps.time_from_text(kind))
         if kind.name == "decimal" and kind.precision > kind.scale:
-            fraction = rf"(?:\.\d{{1,{kind.scale}}})?" if kind.scale else ""
-            number = rf"-?(?:0|[1-9]\d{{0,{kind.precision - kind.scale - 1}}}){fraction}"
-            return f'{number}|"{number}"'
-        return (
-            _LARGE_INTEGER if kind == _BIGINT and ".".join(path) in self.seen.large else _PLAIN.get(kind.name, "null")
-        )
-
-
-def _name_pattern(name: str) -> str:
-    forms = sorted({json.dumps(name), json.dumps(name, ensure_ascii=False)})
-    return "|".join(map(re.escape, forms))
+            return Layout("scalar").then(column_steps.decimal_from_text(kind))
+        return Layout(kind.name) if kind.name in ("boolean", "int", "double") else UNCOVERED
 
 
 def _is_integer(value: Any) -> bool:
@@ -316,41 +262,3 @@ def _double(path: Path, rounds: bool) -> Convert:
         return number
 
     return convert
-
-
-def _read(values: pa.Array, kind: pa.DataType) -> pa.StructArray:
-    # The wrapper makes an incomplete value an error, where it would otherwise shift the following rows.
-    lines = pc.binary_join_element_wise(b'{"v":', values, b"}\n", b"")
-    text = lines.buffers()[2][: pc.sum(pc.binary_length(lines)).as_py()]
-    reading = pyarrow.json.ReadOptions(use_threads=False, block_size=text.size + 1)
-    parsing = pyarrow.json.ParseOptions(pa.schema([("v", _as_parsed(kind))]), True, "error")
-    rows = pyarrow.json.read_json(pa.BufferReader(text), reading, parsing).column(0).combine_chunks()
-    rows.validate(full=True)
-    if len(rows) != len(values) or rows.null_count:
-        raise pa.ArrowInvalid("a value is not exactly one object")
-    return _from_parsed(rows, kind)
-
-
-def _as_parsed(kind: pa.DataType) -> pa.DataType:
-    """Return the type as Arrow's parser can read it."""
-    if pa.types.is_temporal(kind) or pa.types.is_map(kind) or pa.types.is_null(kind):
-        return pa.string()
-    fields = [field.with_type(_as_parsed(field.type)) for field in fields_of(kind).values()]
-    return with_fields(kind, fields) if fields else kind
-
-
-def _from_parsed(values: pa.Array, kind: pa.DataType) -> pa.Array:
-    if values.type == kind:
-        return values
-    if values.null_count == len(values):
-        return pa.nulls(len(values), kind)
-    if fields := fields_of(kind):
-        return assembled(
-            values, kind, [_from_parsed(each, fields[name].type) for name, each in children_of(values).items()]
-        )
-    if pc.match_substring_regex(values, r"\.\d{7}").true_count:
-        values = pc.replace_substring_regex(values, r"(\.\d{6})\d+", r"\1")
-    if pa.types.is_timestamp(kind) and kind.tz:
-        zones = pc.if_else(pc.match_substring_regex(values, r"[T ].*[Z+-]"), "", "Z")
-        values = pc.binary_join_element_wise(values, zones, "")
-    return values.cast(kind)

@@ -7,23 +7,33 @@ from __future__ import annotations
 
 import base64
 import json
+from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
+from functools import partial
 from typing import Any, NamedTuple
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from ... import SchemaError
 from ...ingest.parsing.json_rows import Number
+from ...streams.formats import buffers
 from .connect_values import START, Wrappers
+from .json_columns import read_json
 from .json_values import parse_json
+from .key_columns import filled_in, has_plain_fields, json_layout, marked_fields
 from .key_kinds import BYTES, FRAMED, Comparison, KeyKind
-from .logical_types import Shape
+from .layouts import BAD_VALUE, ReadColumns
+from .logical_types import Decoder, Shape
 from .registry import FRAME_BYTES, Decoded, Registry
 
 IDENTITY = "identity"
 """The column by which keys are compared. Key indexes store it, so a change needs a new version of those."""
+SMALLEST_BULK = 64
+"""About as many keys as can be decoded singly in the time that any attempt in bulk takes."""
+BULK_ATTEMPTS = 3
 _RAW, _DECODED = b"r", b"d"
 _UNDECODABLE = (ValueError, ArithmeticError, RecursionError, SchemaError)
 _OBJECT = r'(?s)^\s*\{\s*"[^"]*"\s*:.*\}\s*$'
@@ -78,7 +88,55 @@ class Keys:
             self.kinds.add(KeyKind(BYTES))
         if not coded.true_count:
             return raw
-        return pc.replace_with_mask(raw, coded, pa.array(map(self._identity, keys.filter(coded).to_pylist()), raw.type))
+        return pc.replace_with_mask(raw, coded, self._coded_identities(keys.filter(coded)))
+
+    def _coded_identities(self, keys: pa.Array) -> pa.Array:
+        """Compute the identities of keys like the first in bulk, repeat that for the rest, and finish singly."""
+        found = []
+        done = []
+        left = np.arange(len(keys))
+        for _ in range(BULK_ATTEMPTS):
+            if len(left) < SMALLEST_BULK:
+                break
+            identities = self._like_first(keys.take(buffers.wrap(left)))
+            is_known = buffers.validity(identities)
+            found.append(identities.drop_null())
+            done.append(left[is_known])
+            left = left[~is_known]
+        found.append(pa.array(map(self._identity, keys.take(buffers.wrap(left)).to_pylist()), pa.binary()))
+        return pa.concat_arrays(found).take(buffers.wrap(np.argsort(np.concatenate([*done, left]), kind="stable")))
+
+    def _like_first(self, keys: pa.Array) -> pa.Array:
+        """Return the identities of the first key and of those that differ from it only in integers and plain text. The
+        others are null. The identity of a key with markers for its values shows where those belong."""
+        first = keys[0].as_py()
+        identity = pa.array([self._identity(first)], pa.binary())
+        with suppress(*BAD_VALUE, TypeError):
+            key = self._decoded(first)
+            if key is not None and has_plain_fields(key.value) and (reading := self._in_bulk(first, key)) is not None:
+                marked = self._decoded_identity(key._replace(value=marked_fields(key.value)))
+                if marked is not None:
+                    identities = filled_in(marked, key.value, keys, *reading, quotes_numbers=self._is_primary)
+                    if identities[:1].equals(identity):
+                        return identities
+        return pa.concat_arrays([identity, pa.nulls(len(keys) - 1, pa.binary())])
+
+    def _in_bulk(self, data: bytes, key: _Key) -> tuple[bytes, ReadColumns] | None:
+        """Return the prefix of keys like this one, and what decodes the rest of many such."""
+        if (wrapper := self._wrappers.of(data)) is not None:
+            layout = json_layout(key.value) if wrapper.field is None else wrapper.field.layout
+            return wrapper.prefix, partial(read_json, layout, closes=True)
+        if key.shape is None:
+            frame = data[:FRAME_BYTES] if data[0] == 0 else b""
+            return None if "schema" in key.value else (frame, partial(read_json, json_layout(key.value)))
+        decoder = self._decoder(data)
+        found = None if decoder is None else decoder.in_bulk(data[FRAME_BYTES:])
+        return None if found is None else (data[:FRAME_BYTES] + found[0], found[1])
+
+    def _decoder(self, key: bytes) -> Decoder | None:
+        assert self._registry is not None
+        use = Decoded.SPARSE_KEY if self._is_exact else Decoded.KEY
+        return self._registry.decoder(int.from_bytes(key[:FRAME_BYTES]), use)
 
     def value(self, key: bytes) -> Any:
         """Return a key decoded, or else as text."""
@@ -98,8 +156,7 @@ class Keys:
             return _Key("json", None, parse_json(key))
         if self._registry is None or len(key) <= FRAME_BYTES:
             return None
-        use = Decoded.SPARSE_KEY if self._is_exact else Decoded.KEY
-        if (decode := self._registry.decoder(int.from_bytes(key[:FRAME_BYTES]), use)) is None:
+        if (decode := self._decoder(key)) is None:
             return _Key("json schema", None, parse_json(key[FRAME_BYTES:]))
         shape, value = decode(key[FRAME_BYTES:])
         assert shape is not None

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from datetime import datetime
 from decimal import Decimal
 from enum import IntEnum
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from ...streams.rows.types import DataType, array_of, map_of, struct_of
 from ..columns import STRING
+from . import column_steps
 from .conversions import DAY, Convert, microseconds
+from .layouts import UNCOVERED, Layout, ReadColumns, Step, value_by_value
 
 INFINITY = 9_223_372_036_825_200_000
 """The microseconds that stand for PostgreSQL's time `infinity`, as in its JDBC driver."""
@@ -37,6 +39,8 @@ class Field(NamedTuple):
     form: Form = Form.PLAIN
     filled: frozenset[str] = frozenset()
     """The dotted paths within a struct of the fields that have a default or cannot be null."""
+    layout: Layout = UNCOVERED
+    """How to get the same values as a column."""
 
     @property
     def filled_columns(self) -> frozenset[str]:
@@ -61,12 +65,19 @@ class Shape(NamedTuple):
     """The value of `Field.filled_columns`, or None if the encoding does not say."""
 
 
-Decoder = Callable[[bytes], tuple[Shape | None, Any]]
-"""Decodes one value, or raises `ValueError`. JSON without a schema has no shape."""
+class Decoder(Protocol):
+    """Decodes the values of one schema, without their frame."""
+
+    def __call__(self, value: bytes) -> tuple[Shape | None, Any]:
+        """Decode one value. Raises `ValueError`."""
+
+    def in_bulk(self, value: bytes) -> tuple[bytes, ReadColumns] | None:
+        """Return the prefix of values like this valid one, and what decodes the rest of many such, if anything does."""
 
 
 def list_field(item: Field) -> Field:
-    return Field(array_of(item.kind), item.prepare and (lambda items: list(map(item.prepared, items))), item.form)
+    prepare = item.prepare and (lambda items: list(map(item.prepared, items)))
+    return Field(array_of(item.kind), prepare, item.form, layout=Layout("array", {"element": item.layout}))
 
 
 def map_field(key: Field, item: Field) -> Field:
@@ -74,7 +85,8 @@ def map_field(key: Field, item: Field) -> Field:
         pairs = found.items() if isinstance(found, dict) else found
         return [(key.prepared(name), item.prepared(each)) for name, each in pairs]
 
-    return Field(map_of(key.kind, item.kind), prepare)
+    layout = Layout("map", {"key": key.layout, "value": item.layout}) if key.layout == Layout("string") else UNCOVERED
+    return Field(map_of(key.kind, item.kind), prepare, layout=layout)
 
 
 def struct_field(fields: Mapping[str, Field], filled: Collection[str]) -> Field:
@@ -88,7 +100,8 @@ def struct_field(fields: Mapping[str, Field], filled: Collection[str]) -> Field:
     kind = struct_of((name, field.kind) for name, field in fields.items())
     form = max((field.form for field in fields.values()), default=Form.PLAIN)
     nested = (f"{name}.{path}" for name, field in fields.items() for path in field.filled)
-    return Field(kind, prepare, form, frozenset((*filled, *nested)))
+    layout = Layout("struct", {name: field.layout for name, field in fields.items()})
+    return Field(kind, prepare, form, frozenset((*filled, *nested)), layout)
 
 
 def logical_field(plain: Field, name: str | None, parameters: Mapping[str, str], *, key: bool) -> Field:
@@ -108,7 +121,21 @@ def logical_field(plain: Field, name: str | None, parameters: Mapping[str, str],
         found = found._replace(form=Form.PLAIN if found.prepare is None else Form.TIME)
     else:
         return plain
-    return Field(found.kind, lambda value: found.prepared(plain.prepared(value)), found.form)
+    layout = plain.layout.then(_step(name, found))
+    return Field(found.kind, lambda value: found.prepared(plain.prepared(value)), found.form, layout=layout)
+
+
+def _step(name: str | None, logical: Field) -> Step:
+    """Return the conversion of a whole column of a logical type's underlying values."""
+    if logical.kind.name == "decimal":
+        return column_steps.decimal_from_bytes(logical.kind)
+    if name in _TIMESTAMPS:
+        return column_steps.time_from_number(*_TIMESTAMPS[name], range(-INFINITY, INFINITY))
+    if name == f"{_TIME}ZonedTimestamp":
+        return column_steps.time_from_text(_ZONED)
+    if logical.kind.name == "date" and logical.prepare is None:
+        return column_steps.date_from_number(range(-(1 << 31), 1 << 31))
+    return value_by_value(logical.kind, logical.prepared)
 
 
 def decimal_of(scale: int, value: bytes | Decimal) -> Decimal:
@@ -137,17 +164,21 @@ def _time_of_day(nanoseconds: int, value: int) -> str:
     return f"{'-' * (value < 0)}{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}{fraction}"
 
 
+_TIMESTAMPS = {
+    f"{_CONNECT}Timestamp": (_ZONED, 10**6),
+    f"{_TIME}Timestamp": (_LOCAL, 10**6),
+    f"{_TIME}MicroTimestamp": (_LOCAL, 1000),
+    f"{_TIME}NanoTimestamp": (_LOCAL, 1),
+}
+"""The column type of each count since the epoch, and the nanoseconds of its unit."""
 _LOGICAL: dict[tuple[str | None, str], Field] = {
+    **{(name, "bigint"): Field(kind, partial(_instant, unit)) for name, (kind, unit) in _TIMESTAMPS.items()},
     (f"{_CONNECT}Date", "int"): Field(DataType("date")),
     (f"{_CONNECT}Time", "int"): Field(STRING, partial(_time_of_day, 10**6)),
-    (f"{_CONNECT}Timestamp", "bigint"): Field(_ZONED, partial(_instant, 10**6)),
     (f"{_TIME}Date", "int"): Field(DataType("date")),
     (f"{_TIME}Time", "int"): Field(STRING, partial(_time_of_day, 10**6)),
     (f"{_TIME}MicroTime", "bigint"): Field(STRING, partial(_time_of_day, 1000)),
     (f"{_TIME}NanoTime", "bigint"): Field(STRING, partial(_time_of_day, 1)),
-    (f"{_TIME}Timestamp", "bigint"): Field(_LOCAL, partial(_instant, 10**6)),
-    (f"{_TIME}MicroTimestamp", "bigint"): Field(_LOCAL, partial(_instant, 1000)),
-    (f"{_TIME}NanoTimestamp", "bigint"): Field(_LOCAL, partial(_instant, 1)),
     (f"{_TIME}ZonedTimestamp", "string"): Field(_ZONED, _iso_instant),
     (f"{_TIME}IsoTimestamp", "string"): Field(_LOCAL, _iso_instant),
     (f"{_TIME}IsoDate", "string"): Field(DataType("date"), lambda text: _iso_instant(text.removesuffix("Z")) // DAY),

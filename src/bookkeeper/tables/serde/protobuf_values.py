@@ -3,22 +3,47 @@
 from __future__ import annotations
 
 import base64
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from datetime import date
 from decimal import Decimal
 from functools import partial
-from typing import Any
+from itertools import compress
+from operator import attrgetter, methodcaller
+from typing import Any, NamedTuple
 
 import confluent_kafka.schema_registry.protobuf  # noqa: F401  (loads the files that a registry never serves)
+import numpy as np
+import pyarrow as pa
 from google.protobuf import descriptor_pb2, descriptor_pool, json_format, message_factory
 from google.protobuf.descriptor import FieldDescriptor as Kind
 from google.protobuf.message import DecodeError
 
+from ...streams.formats import buffers
+from ...streams.formats.columns import Spans
 from ...streams.rows.types import DataType, array_of, map_of, struct_of
+from ...streams.rows.vectors import arrow_type, structs
+from .layouts import Decoded, ReadColumns
 from .logical_types import Form, Shape, decimal_of
 
-Field = tuple[DataType, Callable[[Any], Any]]
-"""A column type, and the function that converts a decoded value for it."""
+
+class Field(NamedTuple):
+    """A column type, and how decoded values become its values."""
+
+    kind: DataType
+    convert: Callable[[Any], Any] | None = None
+    members: Sequence[Member] = ()
+    """Those of a message that becomes a struct."""
+
+    def converted(self, value: Any) -> Any:
+        return value if self.convert is None else self.convert(value)
+
+
+class Member(NamedTuple):
+    name: str
+    is_optional: bool
+    """Whether it is null unless it is set."""
+    field: Field
+
 
 _STRING = DataType("string")
 _SCALARS = {
@@ -43,7 +68,7 @@ class ProtobufDecoder:
         """
         self._pool, self._references, self._added = descriptor_pool.DescriptorPool(), references, set[str]()
         self._file = self._add("registry-schema.proto", base64.b64decode(schema))
-        self._messages: dict[tuple[int, ...], tuple[Any, Shape, Callable[[Any], Any]]] = {}
+        self._messages: dict[tuple[int, ...], tuple[Any, Shape, Field]] = {}
         self._keys = keys
         self._sparse = sparse
 
@@ -61,13 +86,20 @@ class ProtobufDecoder:
     def __call__(self, value: bytes) -> tuple[Shape, Any]:
         """Decode a value that starts with its message index. Raises `ValueError`."""
         path, body = _split_index(value)
-        message, shape, convert = self._message(path)
+        message, shape, field = self._message(path)
         try:
-            return shape, convert(message.FromString(body))
+            return shape, field.converted(message.FromString(body))
         except (DecodeError, json_format.Error) as error:
             raise ValueError(f"the value does not match its Protobuf schema: {error}") from None
 
-    def _message(self, path: tuple[int, ...]) -> tuple[Any, Shape, Callable[[Any], Any]]:
+    def in_bulk(self, value: bytes) -> tuple[bytes, ReadColumns] | None:
+        if self._sparse:
+            return None
+        path, body = _split_index(value)
+        message, _, field = self._message(path)
+        return value[: len(value) - len(body)], partial(_read, message, field)
+
+    def _message(self, path: tuple[int, ...]) -> tuple[Any, Shape, Field]:
         if path not in self._messages:
             names, candidates = [self._file.package], self._file.message_type
             for index in path:
@@ -76,11 +108,11 @@ class ProtobufDecoder:
                 names.append(candidates[index].name)
                 candidates = candidates[index].nested_type
             descriptor = self._pool.FindMessageTypeByName(".".join(filter(None, names)))
-            kind, convert = _struct(descriptor, (), key=self._keys)
+            row = _struct(descriptor, (), key=self._keys)
             if self._sparse:
-                convert = partial(json_format.MessageToDict, preserving_proto_field_name=True)
-            shape = Shape(kind, descriptor.full_name, encoding="protobuf", form=_form(kind))
-            self._messages[path] = message_factory.GetMessageClass(descriptor), shape, convert
+                row = Field(row.kind, partial(json_format.MessageToDict, preserving_proto_field_name=True))
+            shape = Shape(row.kind, descriptor.full_name, encoding="protobuf", form=_form(row.kind))
+            self._messages[path] = message_factory.GetMessageClass(descriptor), shape, row
         return self._messages[path]
 
 
@@ -114,44 +146,73 @@ def _form(row: DataType) -> Form:
     return Form.PLAIN if names <= {"boolean", "int", "bigint", "string", "binary", "date"} else Form.NUMBER
 
 
+def _read(message: Any, row: Field, values: Spans) -> Decoded:
+    parse = message.FromString
+    parsed = []
+    taken = np.ones(len(values.starts), np.bool_)
+    for value in values.array().to_pylist():
+        try:
+            parsed.append(parse(value))
+        except DecodeError:
+            taken[len(parsed)] = False
+            parsed.append(message())
+    try:
+        return Decoded(taken, _column(row, parsed))
+    except json_format.Error as error:
+        raise ValueError(str(error)) from None
+
+
+def _column(field: Field, values: list[Any]) -> pa.Array:
+    """Convert decoded values. Those of a struct are converted a member at a time, which is several times quicker."""
+    if not field.members:
+        return pa.array(values if field.convert is None else list(map(field.convert, values)), arrow_type(field.kind))
+    children = []
+    for name, is_optional, member in field.members:
+        is_set = list(map(methodcaller("HasField", name), values)) if is_optional else None
+        child = _column(member, list(map(attrgetter(name), values if is_set is None else compress(values, is_set))))
+        children.append(child if is_set is None else buffers.spread(child, np.array(is_set, np.bool_)))
+    return structs(field.kind, children, len(values))
+
+
 def _struct(message: Any, within: tuple[str, ...], *, key: bool) -> Field:
-    fields = [
-        (field.name, field.has_presence, *_field(field, (*within, message.full_name), key=key))
+    members = [
+        Member(field.name, field.has_presence, _field(field, (*within, message.full_name), key=key))
         for field in message.fields
     ]
 
     def convert(found: Any) -> dict[str, Any]:
         return {
-            name: None if optional and not found.HasField(name) else each(getattr(found, name))
-            for name, optional, _, each in fields
+            name: None if is_optional and not found.HasField(name) else field.converted(getattr(found, name))
+            for name, is_optional, field in members
         }
 
-    return struct_of((name, kind) for name, _, kind, _ in fields), convert
+    return Field(struct_of((each.name, each.field.kind) for each in members), convert, members)
 
 
 def _field(field: Any, within: tuple[str, ...], *, key: bool) -> Field:
     if field.message_type is not None and field.message_type.GetOptions().map_entry:
-        (index, _), (item, each) = (_single(part, within, key=key) for part in field.message_type.fields)
-        return map_of(index, item), lambda found: [(name, each(found[name])) for name in sorted(found)]
-    kind, each = _single(field, within, key=key)
+        index, item = (_single(part, within, key=key) for part in field.message_type.fields)
+        kind = map_of(index.kind, item.kind)
+        return Field(kind, lambda found: [(name, item.converted(found[name])) for name in sorted(found)])
+    single = _single(field, within, key=key)
     repeated = field.is_repeated if hasattr(field, "is_repeated") else field.label == field.LABEL_REPEATED
-    return (array_of(kind), lambda found: list(map(each, found))) if repeated else (kind, each)
+    return Field(array_of(single.kind), lambda found: list(map(single.converted, found))) if repeated else single
 
 
 def _single(field: Any, within: tuple[str, ...], *, key: bool) -> Field:
     if field.enum_type is not None:
         names = {value.number: value.name for value in reversed(field.enum_type.values)}
-        return _STRING, lambda number: names.get(number, str(number))
+        return Field(_STRING, lambda number: names.get(number) or str(number))
     if (message := field.message_type) is None:
-        return DataType("binary") if field.type == Kind.TYPE_BYTES else _SCALARS[field.cpp_type], lambda value: value
+        return Field(DataType("binary") if field.type == Kind.TYPE_BYTES else _SCALARS[field.cpp_type])
     if key and (found := _key_field(message)) is not None:
         return found
     if message.full_name == "google.protobuf.Timestamp":
-        return DataType("timestamp"), lambda time: time.seconds * 1_000_000 + time.nanos // 1000
+        return Field(DataType("timestamp"), lambda time: time.seconds * 1_000_000 + time.nanos // 1000)
     if message.file.name == "google/protobuf/wrappers.proto":
-        return _single(message.fields[0], within, key=key)[0], lambda wrapper: wrapper.value
+        return Field(_single(message.fields[0], within, key=key).kind, attrgetter("value"))
     if message.full_name in within or message.file.name == "google/protobuf/struct.proto":
-        return _STRING, lambda found: json_format.MessageToJson(found, preserving_proto_field_name=True, indent=None)
+        return Field(_STRING, partial(json_format.MessageToJson, preserving_proto_field_name=True, indent=None))
     return _struct(message, within, key=key)
 
 
@@ -159,9 +220,9 @@ def _key_field(message: Any) -> Field | None:
     """Return the field for a message in which Connect's converter writes one of its logical types."""
     is_debeziums_decimal = message.name == "VariableScaleDecimal" and {*message.fields_by_name} == {"scale", "value"}
     if message.full_name == "confluent.type.Decimal" or is_debeziums_decimal:
-        return DataType("decimal", (), 38, 0), lambda number: decimal_of(number.scale, number.value)
+        return Field(DataType("decimal", (), 38, 0), lambda number: decimal_of(number.scale, number.value))
     if message.full_name == "google.type.Date":
-        return DataType("date"), lambda day: date(day.year, day.month, day.day)
+        return Field(DataType("date"), lambda day: date(day.year, day.month, day.day))
     if message.full_name == "google.protobuf.Timestamp":
-        return DataType("timestamp"), lambda time: time.seconds * 1_000_000 + Decimal(time.nanos) / 1000
+        return Field(DataType("timestamp"), lambda time: time.seconds * 1_000_000 + Decimal(time.nanos) / 1000)
     return None

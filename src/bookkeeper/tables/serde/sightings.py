@@ -15,7 +15,10 @@ Numbered = tuple[int, Change]
 
 
 class Sightings:
-    """Takes the events of one partition at a time, in order. Only the first and last of each group need a place."""
+    """Takes the events of one partition at a time. Only the first and last of each group need a place.
+
+    The events between two calls of `locate` must be in order.
+    """
 
     def __init__(self) -> None:
         self._found: dict[tuple[int, _Group], Sighting] = {}
@@ -46,8 +49,11 @@ class Sightings:
         lasts = places([self._last[group] for group in self._first])
         for (group, (_, filled)), first, last in zip(self._first.items(), firsts, lasts, strict=True):
             columns = tuple(sorted(name for name in group[1] if not name.startswith("__")))  # flattening adds those
-            known = self._found.get((first.partition, group), Sighting(group[0], columns, first, last, filled))
-            self._found[first.partition, group] = known._replace(last=last)
+            new = Sighting(group[0], columns, first, last, filled)
+            known = self._found.get((first.partition, group), new)
+            earliest = known if known.first.offset <= first.offset else new
+            latest = known if known.last.offset > last.offset else new
+            self._found[first.partition, group] = earliest._replace(last=latest.last)
         for (_, change), place in zip(self._truncations, places(self._truncations), strict=True):
             assert change.table is not None
             self.truncations.append((change.table.name, place))
