@@ -57,6 +57,7 @@ OPTIONS: dict[str, tuple[Callable[[str], Any], str]] = {
     "connections": (count, "misbehaving connections"),
     "days": (count, "simulated days"),
     "mb": (count, "sizes of the input, in ascending order"),
+    "seed": (int, "decides the inputs"),
     "gb": (positive, "gigabytes of payload"),
 }
 
@@ -127,6 +128,11 @@ CASES = {
         "readers",
         "CPU time of Python, Fetch and Spark reads, and of a search by time",
         {"baseline": None, "pairs": 4, "scale": 1.0},
+    ),
+    "interfaces": Case(
+        "interfaces",
+        "CPU time of each feature through each interface, against its benchmarked neighbour (needs etcd)",
+        {"pairs": 2, "scale": 1.0, "seed": 1},
     ),
     "kafka": Case(
         "kafka.protocol",

@@ -84,12 +84,12 @@ def _start_store(run: Run) -> Path:
 class Tiered:
     """A cluster with a bucket, whose autorecovery has a process of its own, as on a node."""
 
-    def __init__(self, run: Run, counter: Path, bookies: int = 3) -> None:
+    def __init__(self, run: Run, counter: Path, bookies: int = 3, bucket: str | None = None) -> None:
         self.counter = counter
         self.cluster = run.hold(Cluster(OURS, run.directory() / "cluster", bookies, "etcd", **SETTINGS))
         self.admin = run.hold(bookkeeper.sync.connect_admin(self.cluster.uri))
         with self.autorecovery():
-            self.admin.tier.enable(f"s3://{BUCKET}/{uuid.uuid4()}")
+            self.admin.tier.enable(bucket or f"s3://{BUCKET}/{uuid.uuid4()}")
 
     @contextmanager
     def autorecovery(self) -> Iterator[Process]:

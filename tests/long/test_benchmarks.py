@@ -41,6 +41,7 @@ ARGUMENTS = {
     "compaction": "--scale 0.002",
     "tiering": f"{SHORT} --scale 0.01",
     "readers": f"--pairs 1 --scale 0.01 {BASELINE}",
+    "interfaces": "--pairs 1 --scale 0.03",
     "kafka": f"{SHORT} --warm 2",
     "sharing": f"{SHORT} --warm 2 --scale 0.02",
     "startup": "--pairs 1",
