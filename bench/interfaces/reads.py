@@ -52,6 +52,10 @@ def payloads(data: Stored) -> int:
         return sum(record.payload is not None for record in reader)
 
 
+def payloads_of_each(data: Stored) -> int:
+    return sum(payloads(data._replace(stream=f"{data.topic}/{index}")) for index in range(data.given.partitions))
+
+
 def fields(data: Stored) -> int:
     with data.site.namespace.open_reader(data.stream, tail=False) as reader:
         return sum(bool((record.key, record.value, record.headers)) for record in reader)
@@ -119,21 +123,26 @@ def spark_stream(data: Stored) -> int:
     return data.site.spark_read(stream=data.stream)
 
 
-WAYS: dict[str, Callable[[Stored], int]] = {
+Way = Callable[[Stored], int]
+
+OF_A_STREAM: dict[str, Way] = {
     "A reader's fields, blocking": fields,
     "A reader's fields, asyncio": async_fields,
+    "A reader of each partition": payloads_of_each,
     "A subscriber with ack_nowait": subscriber,
-    "topics.read, blocking": topic_read,
-    "topics.read, asyncio": async_topic_read,
     "stream read --keys": partial(stream_read, "--keys"),
     "stream read --json": partial(stream_read, "--json"),
+    "Kafka's consumer of a stream": kafka_consumer_of_stream,
+    "Spark's source of a stream": spark_stream,
+}
+OF_A_TOPIC: dict[str, Way] = {
+    "topics.read, blocking": topic_read,
+    "topics.read, asyncio": async_topic_read,
     "topic consume --keys": partial(topic_consume, "--keys"),
     "topic consume --json": partial(topic_consume, "--json"),
     "Kafka's consumer": kafka_consumer,
-    "Kafka's consumer of a stream": kafka_consumer_of_stream,
     "Kafka's consumer with a quota": kafka_consumer_with_quota,
     "Spark's source of a topic": spark_topic,
-    "Spark's source of a stream": spark_stream,
 }
 MOVED_WAYS = {"Python": fields, "Kafka's consumer": kafka_consumer_of_stream, "Spark": spark_stream}
 
@@ -146,9 +155,15 @@ def _all_stored(run: Run) -> list[tuple[Stored, Stored]]:
 
 
 def measure(name: str, run: Run) -> None:
+    """The neighbour of a topic's reader reads the same topic, whose keys decide how many partitions have records."""
+    way = (OF_A_STREAM | OF_A_TOPIC)[name]
     for data, plain in run.shared(_all_stored):
-        WAYS[name](data)  # pays for imports, connections and the loading of partitions
-        data.site.compare(name, "a reader's payloads", data.given.label, data.side(WAYS[name]), plain.side(payloads))
+        way(data)  # pays for imports, connections and the loading of partitions
+        if name in OF_A_TOPIC:
+            against, neighbour = "a reader of each partition", data.side(payloads_of_each)
+        else:
+            against, neighbour = "a reader's payloads", plain.side(payloads)
+        data.site.compare(name, against, data.given.label, data.side(way), neighbour)
 
 
 def _written(site: Site, given: Input) -> Stored:
@@ -286,7 +301,7 @@ def typed_rows(run: Run) -> None:
         )
 
 
-PARTS = {f"read: {name}": partial(measure, name) for name in WAYS} | {
+PARTS = {f"read: {name}": partial(measure, name) for name in OF_A_STREAM | OF_A_TOPIC} | {
     "offloaded": offloaded,
     "bucket": bucket,
     "seeks": seeks,

@@ -1,4 +1,4 @@
-"""Each way of writing records, against the blocking `append_many` of their values alone."""
+"""Each way of writing records, against the blocking `append_many` of their values alone to as many streams."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from bookkeeper.streams.formats.columns import HEADERS
 from tests.support import sink
 
 from ..run import Run
-from .inputs import Input, with_plain
+from .inputs import Input, drawn, with_plain
 from .site import Site, Work
 
 BATCH_RECORDS = 1000
@@ -36,6 +36,17 @@ def append_many(site: Site, given: Input, name: str | None = None) -> Work:
             return writer.append_many(_payloads(given))
 
     return work
+
+
+def shares(given: Input) -> list[Input]:
+    """Divide an input among as many streams as it has partitions."""
+    return [given._replace(records=given.records[first :: given.partitions]) for first in range(given.partitions)]
+
+
+def append_many_to_each(site: Site, given: Input) -> Work:
+    streams = site.namespace.topics.get(site.topic(given.partitions)).streams
+    works = list(map(partial(append_many, site), shares(given), streams))
+    return lambda: sum(work() for work in works)
 
 
 def async_append_many(site: Site, given: Input) -> Work:
@@ -131,13 +142,18 @@ def spark_sink(site: Site, given: Input) -> Work:
     return work
 
 
-WAYS: dict[str, Callable[[Site, Input], Work]] = {
+Way = Callable[[Site, Input], Work]
+
+TO_A_STREAM: dict[str, Way] = {
     "append_many, blocking": append_many,
     "append_many, asyncio": async_append_many,
+    "append_many to each partition": append_many_to_each,
     "append_nowait, blocking": append_nowait,
     "append_nowait, asyncio": async_append_nowait,
-    "send_batch, blocking": send_batch,
     "stream append": stream_append,
+}
+TO_A_TOPIC: dict[str, Way] = {
+    "send_batch, blocking": send_batch,
     "topic produce": topic_produce,
     "Kafka's producer": kafka_producer,
     "Kafka's producer with a quota": kafka_producer_with_quota,
@@ -147,12 +163,11 @@ WAYS: dict[str, Callable[[Site, Input], Work]] = {
 
 def measure(name: str, run: Run) -> None:
     site = Site(run)
+    way = (TO_A_STREAM | TO_A_TOPIC)[name]
+    against = "append_many, blocking" if name in TO_A_STREAM else "append_many to each partition"
+    way(site, drawn(run, "values", "small"))()  # pays for imports and connections
     for given, plain in with_plain(run):
-        if given.shape == "values" and given.size == "small":
-            WAYS[name](site, given)()  # pays for imports and connections
-        site.compare(
-            name, "append_many", given.label, partial(WAYS[name], site, given), partial(append_many, site, plain)
-        )
+        site.compare(name, against, given.label, partial(way, site, given), partial(TO_A_STREAM[against], site, plain))
 
 
-PARTS = {f"write: {name}": partial(measure, name) for name in WAYS}
+PARTS = {f"write: {name}": partial(measure, name) for name in TO_A_STREAM | TO_A_TOPIC}
