@@ -6,7 +6,7 @@ import pytest
 
 from bookkeeper import LockError, NotOwnerError, StreamClosedError, Visibility, WritePolicy
 from bookkeeper.doctor.namespaces import streams as doctor
-from bookkeeper.doctor.namespaces.survey import survey
+from bookkeeper.doctor.namespaces.each_stream import check_streams
 from bookkeeper.errors import BookKeeperError
 from tests.simulation.scenario import play
 from tests.simulator.workloads.streams.base import namespace_on
@@ -17,7 +17,7 @@ MANUAL = WritePolicy(visibility=Visibility.MANUAL)
 
 async def hidden_records(namespace):
     """Return the streams that `doctor` names for their hidden records."""
-    findings = await survey(namespace, doctor._stream_checks(namespace, open_ledgers=True))
+    findings = await check_streams(namespace, doctor._stream_checks(namespace, open_ledgers=True))
     assert all(each.name != "streams-unchecked" for each in findings)
     return [each.what.rpartition(": ")[2] for each in findings if each.name == "stream-records-hidden"]
 

@@ -12,6 +12,7 @@ from bookkeeper import KeyedRecord
 from bookkeeper.streams.formats.columns import HEADERS
 from bookkeeper.streams.rows.types import struct_of
 from bookkeeper.tables.columns import RECORD_COLUMNS, Columns, column_type, conformed, schema_of
+from bookkeeper.tables.naming import Naming
 from bookkeeper.tables.plan import RegistryAccess
 from bookkeeper.tables.serde import avro_columns, keys
 from bookkeeper.tables.serde.conversions import Targets
@@ -168,7 +169,7 @@ def test_random_records_are_decoded_as_they_are_singly(server, registry, encodin
 @pytest.mark.parametrize("debezium", [False, True])
 def test_json_for_declared_columns_is_decoded_as_it_is_singly(debezium):
     row, in_bulk = column_type(DECLARED), 0
-    for seed in range(scaled(2, 200)):
+    for seed in range(scaled(3, 200)):
         table, values = Table(random.Random(seed), 0.03), []
         for _ in range(RECORDS):
             after = {
@@ -181,9 +182,12 @@ def test_json_for_declared_columns_is_decoded_as_it_is_singly(debezium):
             }
             text = table.json(table.event() | {"before": None, "after": after} if debezium else after)
             values.append(table.damaged(table.choose([text], [text.replace(b'"c"', b'"a"')]), 0))
-        decoding = Decoding(Columns(row), Targets(row), debezium=debezium, latest=bool(seed % 2), dead_letters=True)
+        naming = Naming(table.rng.choice([{}, {("price",): None, ("text",): None}, {("text",): "title"}]))
+        decoding = Decoding(
+            Columns(row), Targets(row), naming, debezium=debezium, latest=bool(seed % 2), dead_letters=True
+        )
         in_bulk += compare(batch_of(values, [b"k"] * RECORDS, [None] * RECORDS), decoding, None)
-    assert in_bulk > RECORDS / 4 * scaled(2, 200)
+    assert in_bulk > RECORDS / 10 * scaled(3, 200)
 
 
 def test_protobuf_is_decoded_as_it_is_singly(server, registry):

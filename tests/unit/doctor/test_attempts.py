@@ -5,7 +5,7 @@ import pytest
 import bookkeeper
 from bookkeeper.doctor.findings import Finding, Severity
 from bookkeeper.doctor.namespaces import streams
-from bookkeeper.doctor.namespaces.survey import StreamCheck, survey
+from bookkeeper.doctor.namespaces.each_stream import StreamCheck, check_streams
 from bookkeeper.errors import MetadataError
 from bookkeeper.metadata.stores.records.store import RoleRefused
 from bookkeeper.streams.stream import Stream
@@ -64,7 +64,7 @@ async def test_each_stream_is_loaded_once_and_a_failed_check_stops_no_other(monk
             for name in "a-b", "a/b", "c":
                 await namespace.create(name)
             monkeypatch.setattr(Stream, "load", lambda context, name: loads.append(name) or load(context, name))
-            found = [each.what.partition(":")[0] for each in await survey(namespace, checks)]
+            found = [each.what.partition(":")[0] for each in await check_streams(namespace, checks)]
     unchecked = [f"could not check {subject}" for subject in ("unprepared", "failing", "slow")]
     assert found == [*unchecked, "c", "a/b a-b"]
     assert sorted(loads) == ["a-b", "a/b", "c"]

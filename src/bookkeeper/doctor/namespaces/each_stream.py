@@ -50,7 +50,7 @@ class _Tally:
         return found if error is None else [*found, unchecked(self.check.subject, error)]
 
 
-async def survey(namespace: Namespace, checks: Sequence[StreamCheck]) -> list[Finding]:
+async def check_streams(namespace: Namespace, checks: Sequence[StreamCheck]) -> list[Finding]:
     """Return the findings of the checks. Their work grows with the streams, so each stream has its own time limit."""
     tallies = list(map(_Tally, checks))
     for tally in tallies:

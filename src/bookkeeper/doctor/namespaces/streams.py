@@ -29,8 +29,8 @@ from ..wording import counted, examples
 from .archives import archive_findings
 from .attempts import TIMEOUT_SECONDS, attempt
 from .certificates import certificate_findings
+from .each_stream import Predicate, StreamCheck, check_streams
 from .orphans import orphan_findings
-from .survey import Predicate, StreamCheck, survey
 from .topics import outdated_formats, topic_findings
 
 
@@ -60,7 +60,7 @@ async def _namespace_findings(namespace: Namespace, max_lag: int, open_ledgers: 
     found += await attempt(f"the certificates of the brokers in {path}", certificate_findings(namespace))
     found += await attempt(f"the orphaned ledgers of {path}", orphan_findings(namespace))
     found += await attempt(f"the formats of {path}", outdated_formats(namespace))
-    found += await survey(namespace, _stream_checks(namespace, open_ledgers))
+    found += await check_streams(namespace, _stream_checks(namespace, open_ledgers))
     found += await attempt(f"the offloaded streams in {path}", archive_findings(namespace), None)
     return found + await attempt(f"the retention limits in {path}", _unused_limits(namespace), None)
 

@@ -1,7 +1,7 @@
 """Turns records into table rows, and sets aside those that cannot be decoded or do not fit the table.
 
 The rules are written for one record at a time, and the first record with a new column decides its type. Most records
-need no decision of their own, and are decoded many at a time: `sources` turns them into columns, `groups` finds those
+need no decision of their own, and are decoded many at a time: `encodings` turns them into columns, `groups` finds those
 that the rules treat alike, and the rules then see only the first of each group.
 """
 
@@ -60,7 +60,8 @@ from .debezium import (
     row_field,
     unavailable_fields,
 )
-from .groups import SMALLEST_GROUP, Group, Run, groups_of, without_doubts
+from .encodings import Encodings
+from .groups import SMALLEST_GROUP, Group, Values, groups_of, without_doubts
 from .json_values import JsonReader, parse_json
 from .key_kinds import Comparison
 from .keys import Keys
@@ -70,7 +71,6 @@ from .long_values import LongValues
 from .omission import Omission, is_wrapper, key_field_error
 from .registry import FRAME_BYTES, Registry
 from .sightings import Numbered, Sightings
-from .sources import Sources
 
 READ_COLUMNS = ("stream", "sequence_id", "txid", "timestamp", "key", "payload")
 """The connector's columns that decoding needs."""
@@ -140,7 +140,7 @@ class RecordDecoder:
         self._decoding, self._registry, self._wrappers = decoding, registry, Wrappers()
         self._json = JsonReader(decoding.columns, decoding.targets, decoding.naming, self._admit, decoding.omission)
         self._type_errors: dict[DataType, str | None] = {}
-        self._sources = Sources(self._json, debezium=decoding.debezium)
+        self._encodings = Encodings(self._json, debezium=decoding.debezium)
         self.columns = decoding.columns
         self.rows: list[pa.RecordBatch] = []
         self.dead_letters: list[pa.RecordBatch] = []
@@ -202,7 +202,7 @@ class RecordDecoder:
         step = FIRST_STEP
         tried = None
         while len(records):
-            learned = self._sources.version, self._json.seen, len(self._type_errors), len(self.long_values.fields)
+            learned = self._encodings.version, self._json.seen, len(self._type_errors), len(self.long_values.fields)
             if learned != tried and len(records) >= SMALLEST_GROUP:
                 tried = learned
                 records = self._add_in_bulk(records, schema)
@@ -216,24 +216,24 @@ class RecordDecoder:
         ordinary = ~_has_any_header(records, (OLD_KEY_HEADER, NEW_KEY_HEADER))
         if self._decoding.latest:
             ordinary &= buffers.validity(records.column("key"))
-        for run in self._sources.runs(records.column("payload"), ordinary, only_tombstones=schema is not None):
+        for values in self._encodings.decode(records.column("payload"), ordinary, only_tombstones=schema is not None):
             by_kind: dict[tuple[DataType, str | None], list[Group]] = {}
-            for group in self._decided(records, run, schema):
+            for group in self._decided(records, values, schema):
                 field = None if group.change.row is None else self._row_field(group.change)
                 by_kind.setdefault((self._kind(group.shape), field), []).append(group)
             for (kind, field), groups in by_kind.items():
-                rows = pa.nulls(len(run.numbers), arrow_type(kind)) if field is None else run.rows(field, kind)
+                rows = pa.nulls(len(values.numbers), arrow_type(kind)) if field is None else values.rows(field, kind)
                 if self._is_from_database(groups[0].shape) and isinstance(groups[0].change.row, dict):
                     groups = without_doubts(groups, self._kept_columns(rows), self.long_values, self._decoding.carried)
                 if groups:
-                    left[self._store_groups(records, run, groups, rows)] = False
+                    left[self._store_groups(records, values, groups, rows)] = False
         return records if left.all() else records.filter(buffers.wrap(left.view(np.uint8)).cast(pa.bool_()))
 
-    def _decided(self, records: pa.RecordBatch, run: Run, schema: StreamSchema | None) -> Iterator[Group]:
+    def _decided(self, records: pa.RecordBatch, values: Values, schema: StreamSchema | None) -> Iterator[Group]:
         """Apply the rules to the first record of each group, and yield the groups that they accept as they are."""
-        for members in groups_of(run):
+        for members in groups_of(values):
             try:
-                shape, change = self._change(records.column("payload")[run.numbers[members[0]]].as_py(), schema)
+                shape, change = self._change(records.column("payload")[values.numbers[members[0]]].as_py(), schema)
             except BAD_VALUE:
                 continue
             is_admitted = shape is None or self._type_errors.get(shape.kind, "") is None
@@ -253,7 +253,7 @@ class RecordDecoder:
         omits = self._decoding.omission.omits
         return {name: pa.nulls(len(rows)) if omits(name) else each for name, each in children_of(rows).items()}
 
-    def _store_groups(self, records: pa.RecordBatch, run: Run, groups: Sequence[Group], rows: pa.Array) -> Int64s:
+    def _store_groups(self, records: pa.RecordBatch, values: Values, groups: Sequence[Group], rows: pa.Array) -> Int64s:
         """Add the members of groups with rows of one type, in their order. Return their numbers among the records."""
         owners = np.full(len(rows), -1, np.int32)
         for index, group in enumerate(groups):
@@ -261,13 +261,13 @@ class RecordDecoder:
         members = np.flatnonzero(owners >= 0)
         descriptions = pa.array([_description(each.change) for each in groups], pa.struct([*CHANGE, *EVENT]))
         changes = children_of(descriptions.take(buffers.wrap(owners[members])))
-        if groups[0].change.table is not None and self._decoding.debezium:
-            position, committed = (_taken(each, members) for each in run.places)
+        if values.places is not None:
+            position, committed = (_taken(each, members) for each in values.places)
             changes |= {POSITION: position, COMMITTED: committed, SOURCE_POSITION: position}
-        numbers = run.numbers[members]
+        numbers = values.numbers[members]
         self._store(_taken(records, numbers), _as_struct(_taken(rows, members)).__getitem__, pa.record_batch(changes))
         if self._decoding.latest:
-            ends = {int(run.numbers[each.members[end]]) for each in groups if each.change.table for end in (0, -1)}
+            ends = {int(values.numbers[each.members[end]]) for each in groups if each.change.table for end in (0, -1)}
             for number in sorted(ends):
                 self.sightings.add(number, *self._change(records.column("payload")[number].as_py(), None))
             self.sightings.locate(partial(self._places, records))
@@ -310,7 +310,7 @@ class RecordDecoder:
         if self._decoding.debezium:
             change = change_of(row)
             if shape is None and row is not None:
-                self._sources.add_envelope(row)
+                self._encodings.add_envelope(row)
             if change.row is None or (change.operation == "d" and self._decoding.latest):
                 return Shape(NO_FIELDS), change if change.row is None else change._replace(row=None)
             return shape and Shape(dict(shape.kind.fields)[row_field(change.operation)], filled=shape.filled), change
@@ -333,21 +333,21 @@ class RecordDecoder:
                     f"the value names schema {int.from_bytes(frame)} of a schema registry; give the registry's URL"
                 )
             if (decode := self._registry.decoder(int.from_bytes(frame))) is None:
-                self._sources.add_json(frame)
+                self._encodings.add_json(frame)
                 return None, parse_json(body)
             shape, row = decode(body)
-            self._sources.add_registered(frame, decode, body, shape)
+            self._encodings.add_registered(frame, decode, body, shape)
             return shape, row
         wrapper = self._wrappers.of(value)
         if wrapper is not None and wrapper.field is not None:
             if not self._decoding.legacy:
-                self._sources.add_connect(wrapper)
+                self._encodings.add_connect(wrapper)
                 return wrapper.decode(value)
             self.notices.add(LEGACY_NOTICE)
             if wrapper.payload(value).strip() == b"null":
                 return Shape(NO_FIELDS, from_connect=True), None
         if wrapper is not None and self._decoding.debezium:
-            self._sources.add_json(wrapper.prefix, is_wrapped=True)
+            self._encodings.add_json(wrapper.prefix, is_wrapped=True)
             return None, parse_json(wrapper.payload(value))
         return None, parse_json(value)
 

@@ -1,7 +1,7 @@
-"""Decodes the values of a batch of records into columns, a source at a time. No I/O.
+"""Decodes the values of a batch of records into columns, an encoding at a time. No I/O.
 
-A *source* is one way of encoding values, such as a schema of the registry, and is recognised by their first bytes. The
-rules of `decoding` add each source that they have met in a single value.
+An encoding, such as one schema of the registry, is recognised by the first bytes of its values. The rules of `decoding`
+add each that they have met in a single value.
 """
 
 from __future__ import annotations
@@ -20,29 +20,29 @@ from ...streams.formats.buffers import Mask
 from ...streams.formats.columns import Spans
 from .connect_values import START, Wrapper
 from .debezium import PLACE_FIELDS, ROW_FIELDS, TABLE_FIELDS
-from .groups import Run
+from .groups import Values
 from .json_columns import read_json
 from .json_values import JsonReader
 from .layouts import BAD_VALUE, UNCOVERED, Decoded, Layout, ReadColumns
 from .logical_types import Decoder, Shape
 
-MAX_SOURCES = 64
+MAX_ENCODINGS = 64
 MAX_ENVELOPE_FIELDS = 200
 MAX_ENVELOPE_DEPTH = 8
 
 
-class _Source(NamedTuple):
+class _Encoding(NamedTuple):
     read: ReadColumns
     from_connect: bool = False
 
 
-class Sources:
-    """The sources that a task has met, by the prefix of their values."""
+class Encodings:
+    """The encodings that a task has met, by the prefix of their values."""
 
     def __init__(self, json: JsonReader, *, debezium: bool) -> None:
         self._json = json
         self._debezium = debezium
-        self._known: dict[bytes, _Source] = {}
+        self._known: dict[bytes, _Encoding] = {}
         self._decoders: set[tuple[bytes, int]] = set()
         self._envelope = Layout("struct")
         """The fields of change events without a schema, except for their rows."""
@@ -51,25 +51,25 @@ class Sources:
         """Grows whenever more values may be covered."""
 
     def add_json(self, prefix: bytes, *, is_wrapped: bool = False) -> None:
-        self._add(prefix, lambda: _Source(partial(self._read_json, closes=is_wrapped)))
+        self._add(prefix, lambda: _Encoding(partial(self._read_json, closes=is_wrapped)))
 
     def add_connect(self, wrapper: Wrapper) -> None:
-        def source() -> _Source:
+        def encoding() -> _Encoding:
             assert wrapper.field is not None
-            return _Source(partial(read_json, self._noting(wrapper.field.layout), closes=True), from_connect=True)
+            return _Encoding(partial(read_json, self._noting(wrapper.field.layout), closes=True), from_connect=True)
 
-        self._add(wrapper.prefix, source)
+        self._add(wrapper.prefix, encoding)
 
     def add_registered(self, frame: bytes, decoder: Decoder, body: bytes, shape: Shape | None) -> None:
         if (frame, id(shape)) not in self._decoders and (found := decoder.in_bulk(body)) is not None:
-            self._add(frame + found[0], lambda: _Source(found[1], shape is not None and shape.from_connect))
+            self._add(frame + found[0], lambda: _Encoding(found[1], shape is not None and shape.from_connect))
         self._decoders.add((frame, id(shape)))
 
-    def _add(self, prefix: bytes, source: Callable[[], _Source]) -> None:
+    def _add(self, prefix: bytes, encoding: Callable[[], _Encoding]) -> None:
         if prefix not in self._known:
-            if len(self._known) == MAX_SOURCES:
+            if len(self._known) == MAX_ENCODINGS:
                 del self._known[next(iter(self._known))]
-            self._known[prefix] = source()
+            self._known[prefix] = encoding()
             self.version += 1
 
     def add_envelope(self, event: dict[str, Any]) -> None:
@@ -112,29 +112,29 @@ class Sources:
             layout = self._noting(self._envelope._replace(members=members))
         return read_json(layout, values, closes=closes)
 
-    def runs(self, values: pa.Array, wanted: Mask, *, only_tombstones: bool) -> Iterator[Run]:
-        """Decode the wanted values, a source at a time."""
+    def decode(self, values: pa.Array, wanted: Mask, *, only_tombstones: bool) -> Iterator[Values]:
+        """Decode the wanted values, an encoding at a time."""
         tombstones = np.flatnonzero(wanted & ~buffers.validity(values))
         if len(tombstones):
             nulls = Decoded(np.ones(len(tombstones), np.bool_), pa.nulls(len(tombstones)))
-            yield Run(tombstones, nulls, debezium=False, from_connect=False)
+            yield Values(tombstones, nulls, debezium=False, from_connect=False)
         left = wanted & buffers.validity(values)
         if only_tombstones or not left.any():
             return
         bounds = buffers.bounds_of(values)
         data = np.frombuffer(buffers.data_of(values)[bounds[0] : bounds[-1]].tobytes(), np.uint8)
         bounds -= bounds[0]
-        for prefix, source in [*self._known.items(), (b"", _Source(self._read_json))]:
+        for prefix, encoding in [*self._known.items(), (b"", _Encoding(self._read_json))]:
             selected = left & (buffers.truth(pc.starts_with(values, prefix)) if prefix else self._is_plain(values))
             left &= ~selected
             if not len(numbers := np.flatnonzero(selected)):
                 continue
             try:
-                decoded = source.read(Spans(data, bounds[numbers] + len(prefix), bounds[numbers + 1]))
-                run = Run(numbers, decoded, debezium=self._debezium, from_connect=source.from_connect)
+                decoded = encoding.read(Spans(data, bounds[numbers] + len(prefix), bounds[numbers + 1]))
+                found = Values(numbers, decoded, debezium=self._debezium, from_connect=encoding.from_connect)
             except BAD_VALUE:
                 continue
-            yield run
+            yield found
 
     def _is_plain(self, values: pa.Array) -> Mask:
         """Select the values that the rules would not take for Connect's, if they fit the layout of plain JSON."""

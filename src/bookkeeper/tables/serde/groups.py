@@ -1,13 +1,12 @@
 """Finds the decoded values that the rules of `decoding` treat alike. No I/O.
 
-A group's values have the same source, and agree in every field that the rules read, except for a change's place in its
-database. A new rule that reads another field must add it to `Run.deciding`.
+A group's values have the same encoding, and agree in every field that the rules read, except for a change's place in
+its database. A new rule that reads another field must add it to `Values.deciding`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from functools import cached_property
 from typing import NamedTuple
 
 import numpy as np
@@ -39,14 +38,14 @@ SMALLEST_GROUP = 4
 
 class Group(NamedTuple):
     members: Int64s
-    """Ascending indexes within a `Run`."""
+    """Ascending indexes among the `Values`."""
     shape: Shape | None
     change: Change
     """That of one member."""
 
 
-class Run:
-    """The values of one source in a batch of records."""
+class Values:
+    """The values of one encoding in a batch of records."""
 
     def __init__(self, numbers: Int64s, decoded: Decoded, *, debezium: bool, from_connect: bool) -> None:
         """Raises `ValueError` if a field that the rules read has an unusual type."""
@@ -54,7 +53,8 @@ class Run:
         """The index of each value's record."""
         self.taken = decoded.taken
         self._values = decoded.values
-        self._source: Mapping[str, pa.Array] = {}
+        self.places: tuple[pa.Array, pa.Array] | None = None
+        """The `position` and `committed` of each change event."""
         self.deciding: list[pa.Array | Int64s | Mask] = [buffers.validity(decoded.values), *decoded.field_lists]
         """The columns on which the rules depend."""
         if debezium:
@@ -67,18 +67,14 @@ class Run:
         self.deciding += [buffers.validity(fields[name]) for name in (*ROW_FIELDS, "source") if name in fields]
         source = _members(fields["source"]) if "source" in fields else {}
         self.deciding += _scalars(source, TABLE_FIELDS).values()
-        self._source = _scalars(source, PLACE_FIELDS)
-        if {"lsn", "scn"} <= self._source.keys() or pa.bool_() in (each.type for each in self._source.values()):
+        place = _scalars(source, PLACE_FIELDS)
+        if {"lsn", "scn"} <= place.keys() or pa.bool_() in (each.type for each in place.values()):
             raise ValueError("the source has no usual position")
+        self.places = places_of(place, len(self.numbers))
 
     def rows(self, field: str, kind: DataType) -> pa.Array:
         """Return a field of the values, or with "" the values, with the type that the rules have found."""
         return converted(children_of(self._values)[field] if field else self._values, arrow_type(kind))
-
-    @cached_property
-    def places(self) -> tuple[pa.Array, pa.Array]:
-        """The `position` and `committed` of each change event."""
-        return places_of(self._source, len(self.numbers))
 
 
 def _members(values: pa.Array) -> Mapping[str, pa.Array]:
@@ -96,11 +92,11 @@ def _scalars(fields: Mapping[str, pa.Array], names: Iterable[str]) -> dict[str, 
     return found
 
 
-def groups_of(run: Run) -> Iterator[Int64s]:
+def groups_of(values: Values) -> Iterator[Int64s]:
     """Yield the ascending indexes of the decoded values that agree in all deciding columns, unless they are too few."""
-    members = np.flatnonzero(run.taken)
+    members = np.flatnonzero(values.taken)
     codes = np.zeros(len(members), np.int64)
-    for column in run.deciding:
+    for column in values.deciding:
         own = column if isinstance(column, np.ndarray) else _codes(column)
         own = own[members].astype(np.int64)
         if len(own) and own.min() != own.max():
@@ -125,7 +121,7 @@ def without_doubts(
 ) -> list[Group]:
     """Drop the changes that may have or lack a long value, which the rules must see. Count the nulls of the others.
 
-    - `columns`: the fields of the rows of the groups' run.
+    - `columns`: the fields of the rows of the groups' `Values`.
     - `carried`: the fields in which a null can stand for an unchanged value.
     """
     if not columns:

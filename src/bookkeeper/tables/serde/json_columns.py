@@ -46,29 +46,29 @@ def _view(numbers: Any) -> Int64s:
 
 
 def _numbers(column: scanner.Column, count: int) -> Int64s:
-    """Return a column's number for each slot, with 0 for null."""
+    """Return a column's number for each row, with 0 for null."""
     numbers = _view(column.numbers)
     if len(numbers) == count:
         return numbers
     spread = np.zeros(count, np.int64)
-    spread[_view(column.slots)] = numbers
+    spread[_view(column.rows)] = numbers
     return spread
 
 
 def _offsets(column: scanner.Column, count: int) -> pa.Buffer:
-    slots = _view(column.slots)
-    offsets = np.zeros(len(slots) + 1, np.int32)
+    rows = _view(column.rows)
+    offsets = np.zeros(len(rows) + 1, np.int32)
     offsets[1:] = _view(column.numbers)
-    if len(slots) < count:
-        offsets = np.repeat(offsets, np.diff(slots, prepend=-1, append=count))
+    if len(rows) < count:
+        offsets = np.repeat(offsets, np.diff(rows, prepend=-1, append=count))
     return pa.py_buffer(offsets)
 
 
 def _validity(column: scanner.Column, count: int) -> pa.Buffer | None:
-    if len(column.slots) == count:
+    if len(column.rows) == count:
         return None
     valid = np.zeros(count, np.bool_)
-    valid[_view(column.slots)] = True
+    valid[_view(column.rows)] = True
     return buffers.bitmap(valid)
 
 
@@ -91,9 +91,9 @@ def _array(column: scanner.Column, layout: Layout, count: int) -> pa.Array:
 
 
 def _nested(column: scanner.Column, layout: Layout, count: int, validity: pa.Buffer | None) -> pa.Array:
-    slots = count if column.token == scanner.STRUCT else column.elements
+    rows = count if column.token == scanner.STRUCT else column.elements
     members = zip(column.children, layout.members.values(), strict=True)
-    children = [_array(child, member, slots) for child, member in members]
+    children = [_array(child, member, rows) for child, member in members]
     fields = [pa.field(name, child.type) for name, child in zip(layout.members, children, strict=True)]
     if column.token == scanner.STRUCT:
         return pa.Array.from_buffers(pa.struct(fields), count, [validity], children=children)

@@ -59,8 +59,8 @@ _CLOSE_OBJECT: Final = 0x7D
 class Column:
     """Collects the values that are not null at one path.
 
-    A *slot* is the index of a record, or within an array or map, of an element among all of its column. For each value,
-    `slots` has its slot, and `numbers` has:
+    The column has a row for each record, or within an array or map, for each element. For each value, `rows` has its
+    row, and `numbers` has:
 
     - for a boolean or an integer, the value;
     - for text, the size of `text` after it;
@@ -80,36 +80,36 @@ class Column:
         self.limit: i64 = limit
         self.keeps_nulls = keeps_nulls
         self.notes_fields = notes_fields
-        self.slots = vec[i64]()
+        self.rows = vec[i64]()
         self.numbers = vec[i64]()
         self.text = BytesWriter()
         self.elements: i64 = 0
-        self.last_slot: i64 = -1
+        self.last_row: i64 = -1
         """Of the last object that had this field, even as null."""
         self.field_list = BytesWriter()
         self.field_lists: dict[bytes, int] = {}
 
-    def add(self, slot: i64, number: i64) -> None:
-        self.slots = append(self.slots, slot)
+    def add(self, row: i64, number: i64) -> None:
+        self.rows = append(self.rows, row)
         self.numbers = append(self.numbers, number)
 
-    def add_text(self, slot: i64, text: bytes) -> None:
+    def add_text(self, row: i64, text: bytes) -> None:
         self.text.write(text)
-        self.add(slot, len(self.text))
+        self.add(row, len(self.text))
 
-    def drop_from(self, slot: i64) -> None:
-        """Forget the values from this slot on, and any that is only partly scanned."""
-        while len(self.slots) and self.slots[-1] >= slot:
-            self.slots, _ = pop(self.slots)
+    def drop_from(self, row: i64) -> None:
+        """Forget the values from this row on, and any that is only partly scanned."""
+        while len(self.rows) and self.rows[-1] >= row:
+            self.rows, _ = pop(self.rows)
             self.numbers, _ = pop(self.numbers)
-        self.last_slot = -1
+        self.last_row = -1
         last = self.numbers[-1] if len(self.numbers) else i64(0)
         if self.token >= ARRAY:
-            self.elements = slot = last
+            self.elements = row = last
         elif DOUBLE <= self.token <= SCALAR:
             self.text.truncate(last)
         for child in self.children:
-            child.drop_from(slot)
+            child.drop_from(row)
 
 
 def scan(root: Column, data: bytes, starts: bytes, ends: bytes, closes: bool) -> bytes:
@@ -117,10 +117,10 @@ def scan(root: Column, data: bytes, starts: bytes, ends: bytes, closes: bool) ->
     must follow each. Return a byte for each value, which is 1 if its columns now have it."""
     taken = BytesWriter()
     count: i64 = len(starts) >> 3
-    for slot in range(count):
-        end = read_i64_le(ends, slot << 3)
+    for row in range(count):
+        end = read_i64_le(ends, row << 3)
         try:
-            at = _value(root, slot, data, read_i64_le(starts, slot << 3), end)
+            at = _value(root, row, data, read_i64_le(starts, row << 3), end)
         except ValueError:  # of a library that decodes a string
             at = _REFUSED
         if at != _REFUSED and closes:
@@ -129,7 +129,7 @@ def scan(root: Column, data: bytes, starts: bytes, ends: bytes, closes: bool) ->
             taken.append(1)
         else:
             taken.append(0)
-            root.drop_from(slot)
+            root.drop_from(row)
     return taken.getvalue()
 
 
@@ -159,7 +159,7 @@ def _literal(word: bytes, data: bytes, at: i64, end: i64) -> i64:
     return at + size
 
 
-def _value(column: Column, slot: i64, data: bytes, at: i64, end: i64) -> i64:
+def _value(column: Column, row: i64, data: bytes, at: i64, end: i64) -> i64:
     if at < end and data[at] <= 0x20:
         at = _spaces(data, at, end)
     if at >= end:
@@ -167,28 +167,28 @@ def _value(column: Column, slot: i64, data: bytes, at: i64, end: i64) -> i64:
     first: i64 = data[at]
     token = column.token
     if first == _QUOTE:
-        return _string(column, slot, data, at, end) if TEXT <= token <= IGNORED else _REFUSED
+        return _string(column, row, data, at, end) if TEXT <= token <= IGNORED else _REFUSED
     if first == _LOWER_N:
         return _literal(b"null", data, at, end)
     if token == INTEGER:
-        return _integer(column, slot, data, at, end)
+        return _integer(column, row, data, at, end)
     if token == DOUBLE:
-        return _double(column, slot, data, at, end)
+        return _double(column, row, data, at, end)
     if token == BOOLEAN:
         after = _boolean(data, at, end)
-        column.add(slot, 1 if after - at == 4 else 0)
+        column.add(row, 1 if after - at == 4 else 0)
         return after
     if SCALAR <= token <= IGNORED:
         after = _number(data, at, end) if first <= _NINE else _boolean(data, at, end)
         if token == SCALAR and after != _REFUSED:
-            column.add_text(slot, data[at:after])
+            column.add_text(row, data[at:after])
         return after
     if token == STRUCT and first == _OPEN_OBJECT:
-        return _struct(column, slot, data, at + 1, end)
+        return _struct(column, row, data, at + 1, end)
     if token == MAP and first == _OPEN_OBJECT:
-        return _map(column, slot, data, at + 1, end)
+        return _map(column, row, data, at + 1, end)
     if token == ARRAY and first == _OPEN_ARRAY:
-        return _array(column, slot, data, at + 1, end)
+        return _array(column, row, data, at + 1, end)
     return _REFUSED
 
 
@@ -233,12 +233,12 @@ def _read_string(data: bytes, at: i64, end: i64) -> tuple[bytes, i64]:
     return text.encode(), after
 
 
-def _string(column: Column, slot: i64, data: bytes, at: i64, end: i64) -> i64:
+def _string(column: Column, row: i64, data: bytes, at: i64, end: i64) -> i64:
     if column.token == IGNORED:
         after = _plain_string(data, at, end)
         return _read_string(data, at, end)[1] if after == _REFUSED else after
     text, after = _read_string(data, at, end)
-    column.add_text(slot, a2b_base64(text, strict_mode=True) if column.token == BASE64 else text)
+    column.add_text(row, a2b_base64(text, strict_mode=True) if column.token == BASE64 else text)
     return after
 
 
@@ -284,18 +284,18 @@ def _magnitude(data: bytes, at: i64, after: i64) -> i64:
     return _REFUSED if is_negative and not value else value
 
 
-def _integer(column: Column, slot: i64, data: bytes, at: i64, end: i64) -> i64:
+def _integer(column: Column, row: i64, data: bytes, at: i64, end: i64) -> i64:
     after = _whole_part(data, at, end)
     if after == _REFUSED:
         return _REFUSED
     magnitude = _magnitude(data, at, after)
     if magnitude == _REFUSED or magnitude > column.limit:
         return _REFUSED
-    column.add(slot, -magnitude if data[at] == _MINUS else magnitude)
+    column.add(row, -magnitude if data[at] == _MINUS else magnitude)
     return after
 
 
-def _double(column: Column, slot: i64, data: bytes, at: i64, end: i64) -> i64:
+def _double(column: Column, row: i64, data: bytes, at: i64, end: i64) -> i64:
     whole_end = _whole_part(data, at, end)
     digits_end = _fraction(data, whole_end, end)
     after = _exponent(data, digits_end, end)
@@ -308,7 +308,7 @@ def _double(column: Column, slot: i64, data: bytes, at: i64, end: i64) -> i64:
     is_in_range = _significant_digits(data, digits_end, after) <= 2
     if not (is_exact and is_in_range):
         return _REFUSED
-    column.add_text(slot, data[at:after])
+    column.add_text(row, data[at:after])
     return after
 
 
@@ -321,7 +321,7 @@ def _significant_digits(data: bytes, start: i64, stop: i64) -> i64:
     return count
 
 
-def _struct(column: Column, slot: i64, data: bytes, at: i64, end: i64) -> i64:
+def _struct(column: Column, row: i64, data: bytes, at: i64, end: i64) -> i64:
     children = column.children
     expected: i64 = 0
     column.field_list.truncate(0)
@@ -339,13 +339,13 @@ def _struct(column: Column, slot: i64, data: bytes, at: i64, end: i64) -> i64:
         if index == _REFUSED or at == _REFUSED:
             return _REFUSED
         child = children[index]
-        if child.last_slot == slot:  # the object repeats a key
+        if child.last_row == row:  # the object repeats a key
             return _REFUSED
-        child.last_slot = slot
+        child.last_row = row
         if column.notes_fields:
             write_i32_le(column.field_list, i32(index))
         expected = index + 1
-        value_end = _value(child, slot, data, at, end)
+        value_end = _value(child, row, data, at, end)
         if value_end == _REFUSED:
             return _REFUSED
         at = _punctuation(_COMMA, data, value_end, end)
@@ -353,11 +353,11 @@ def _struct(column: Column, slot: i64, data: bytes, at: i64, end: i64) -> i64:
             after = _punctuation(_CLOSE_OBJECT, data, value_end, end)
             break
     lists = column.field_lists
-    column.add(slot, lists.setdefault(column.field_list.getvalue(), len(lists)) if column.notes_fields else 0)
+    column.add(row, lists.setdefault(column.field_list.getvalue(), len(lists)) if column.notes_fields else 0)
     return after
 
 
-def _array(column: Column, slot: i64, data: bytes, at: i64, end: i64) -> i64:
+def _array(column: Column, row: i64, data: bytes, at: i64, end: i64) -> i64:
     element = column.children[0]
     after = _punctuation(_CLOSE_ARRAY, data, at, end)
     while after == _REFUSED:
@@ -369,11 +369,11 @@ def _array(column: Column, slot: i64, data: bytes, at: i64, end: i64) -> i64:
         if at == _REFUSED:
             after = _punctuation(_CLOSE_ARRAY, data, value_end, end)
             break
-    column.add(slot, column.elements)
+    column.add(row, column.elements)
     return after
 
 
-def _map(column: Column, slot: i64, data: bytes, at: i64, end: i64) -> i64:
+def _map(column: Column, row: i64, data: bytes, at: i64, end: i64) -> i64:
     keys = column.children[0]
     items = column.children[1]
     names: set[bytes] = set()
@@ -397,5 +397,5 @@ def _map(column: Column, slot: i64, data: bytes, at: i64, end: i64) -> i64:
         if at == _REFUSED:
             after = _punctuation(_CLOSE_OBJECT, data, value_end, end)
             break
-    column.add(slot, column.elements)
+    column.add(row, column.elements)
     return after

@@ -170,7 +170,7 @@ class JsonReader:
 
     def _layout(self, kind: DataType, path: Path | None) -> Layout:
         if path is None:
-            return Layout("scalar")
+            return Layout("scalar") if kind == STRING else UNCOVERED
         if kind.name == "map" and kind.children[0] != STRING:
             return UNCOVERED
         if kind.name in NESTED:
