@@ -95,6 +95,7 @@ PRIVATE_USES_ALLOWED = {
     "sync/streams.py": (
         "_closes _continues _cursor _defer _iteration_ended _parsed _ready _right _stop_prefetching _wait_for"
     ),
+    "sync/topics.py": "_send",
     "sync/topic_reads.py": "_read_batches",
     # Streams need operations that the ledger client does not offer to applications.
     "streams/ledgers.py": "_check_open _create_writer _metadata",

@@ -51,6 +51,7 @@ SOURCES = (
     "streams/formats/transcode.py",
     "streams/formats/varints.py",
     "tables/serde/json_scanner.py",
+    "topics/key_hash.py",
 )
 """The compiled modules. None may define a public class: compiled classes cannot be patched or subclassed."""
 

@@ -35,8 +35,8 @@ class TopicProducer(ClosedAtExit, TopicProducerCalls):
         self, records: Iterable[KeyedRecord | Payload], *, partition: int | None = None, timeout: float | None = None
     ) -> list[Produced]:
         """Write records or plain values, wait until all are acknowledged, and return where each is stored."""
-        copied = [KeyedRecord(*each) for each in fields_of(records)]  # a generator must not block the event loop
-        return self._call(self._target.send_batch(copied, partition=partition), timeout)
+        copied = fields_of(records)  # a generator must not block the event loop
+        return self._call(self._target._send(copied, partition), timeout)
 
     def close(self, *, timeout: float | None = None) -> None:
         """Finish the calls in progress, make all records visible, and release the partitions."""

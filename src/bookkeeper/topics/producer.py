@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import struct
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -35,6 +34,7 @@ from .admission import Admission, Fault, cannot_store_keys
 from .catalog import CONCURRENT_STREAMS, Topics
 from .consumer import checked_partitions
 from .errors import TopicNotFoundError
+from .key_hash import partition_of_key
 from .partition_writer import writer_policy
 from .replicas import min_quorums
 from .topic import State, Topic
@@ -44,20 +44,6 @@ REFRESH_SECONDS = 5.0
 
 STICKY_BYTES = 16 << 10
 """Records without a key go to one partition until it has this much: Java's default `batch.size`."""
-
-_MULTIPLIER, _MASK = 0x5BD1E995, 0xFFFFFFFF
-
-
-def partition_of_key(key: bytes, partitions: int) -> int:
-    """Return the partition that Java's producer chooses, by the key's MurmurHash2."""
-    whole, value = len(key) & ~3, 0x9747B28C ^ len(key)
-    for (word,) in struct.iter_unpack("<I", key[:whole]):
-        word = word * _MULTIPLIER & _MASK
-        value = (value * _MULTIPLIER ^ (word ^ word >> 24) * _MULTIPLIER) & _MASK
-    if whole < len(key):
-        value = (value ^ int.from_bytes(key[whole:], "little")) * _MULTIPLIER & _MASK
-    value = (value ^ value >> 13) * _MULTIPLIER & _MASK
-    return ((value ^ value >> 15) & 0x7FFFFFFF) % partitions
 
 
 def fields_of(records: Iterable[KeyedRecord | Payload]) -> list[RecordFields]:
@@ -70,6 +56,19 @@ def fields_of(records: Iterable[KeyedRecord | Payload]) -> list[RecordFields]:
         else checked_fields(each, None, None, None)
         for each in records
     ]
+
+
+def _summary(records: Sequence[RecordFields], payloads: Sequence[bytes], times: Sequence[int | None]) -> BatchSummary:
+    largest = max(map(len, payloads))
+    own = [each for each in times if each is not None]
+    all_keyed = None not in [key for _, key, _, _ in records]
+    return BatchSummary(largest, largest, (min(own), max(own)) if own else None, all_keyed)
+
+
+def _admit_one(admission: Admission, record: BatchSummary, now: int) -> None:
+    if violation := admission.check(record, (now, now)):
+        kind = RecordTooLargeError if violation.fault is Fault.SIZE else IncorrectParameterError
+        raise kind(violation.message + ", or use a Kafka client" * (record.size > LARGEST_PAYLOAD))
 
 
 class Produced(NamedTuple):
@@ -254,15 +253,16 @@ class TopicProducer:
         admission, topic, now = self._admission, self._admission.topic, self._runtime.wall_ms()
         if partition is not None:
             checked_partitions(topic, [partition])
+        times = [None if admission.replaces_times else timestamp for _, _, _, timestamp in records]
+        payloads = self._encoded(records, times, now)
+        are_admitted = not records or admission.check(_summary(records, payloads, times), (now, now)) is None
         indexes: list[int] = []
         batches: dict[int, list[bytes]] = defaultdict(list)
-        for value, key, headers, timestamp in records:
-            self.refused, time = len(indexes), None if admission.replaces_times else timestamp
-            size = len(payload := encode_keyed(value, key, headers, now if time is None else time))
-            summary = BatchSummary(size, size, None if time is None else (time, time), key is not None)
-            if violation := admission.check(summary, (now, now)):
-                kind = RecordTooLargeError if violation.fault is Fault.SIZE else IncorrectParameterError
-                raise kind(violation.message + ", or use a Kafka client" * (size > LARGEST_PAYLOAD))
+        for (value, key, headers, _), payload, time in zip(records, payloads, times, strict=True):
+            self.refused = len(indexes)
+            size = len(payload)
+            if not are_admitted:  # find the record that is at fault
+                _admit_one(admission, _summary([records[self.refused]], [payload], [time]), now)
             index = self._choose(key, size, topic.partitions) if partition is None else partition
             keyed, schema = self._formats.get(index) or await self._load(topic, index)
             if not keyed:
@@ -278,6 +278,13 @@ class TopicProducer:
             batches[index].append(payload)
         self.refused = None
         return indexes, batches
+
+    def _encoded(self, records: Sequence[RecordFields], times: Sequence[int | None], now: int) -> list[bytes]:
+        payloads: list[bytes] = []
+        for (value, key, headers, _), time in zip(records, times, strict=True):
+            self.refused = len(payloads)
+            payloads.append(encode_keyed(value, key, headers, now if time is None else time))
+        return payloads
 
     def _choose(self, key: bytes | None, size: int, partitions: int) -> int:
         if key is not None:

@@ -71,3 +71,11 @@ def test_malformed_data_is_an_error(tail: str) -> None:
 def test_a_timestamp_out_of_range_is_refused() -> None:
     with pytest.raises(IncorrectParameterError, match="out of range"):
         KeyedRecord(b"", event_ms=1 << 63).encode()
+
+
+def test_any_buffer_is_encoded_as_its_bytes_and_text_is_refused() -> None:
+    expected = encode_keyed(b"v", b"k", [("h", b"1")], -(1 << 63))
+    assert encode_keyed(bytearray(b"v"), memoryview(b"k"), [["h", bytearray(b"1")]], -(1 << 63)) == expected
+    for fields in ("v",), (b"v", "k"), (b"v", 3), (b"v", None, [("h", "1")]), (b"v", None, (), 1.5):
+        with pytest.raises(TypeError):
+            encode_keyed(*fields)

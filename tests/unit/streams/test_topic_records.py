@@ -29,7 +29,7 @@ from bookkeeper.namespace.tools.search import contains
 from bookkeeper.streams.reading.starts import SequenceId, parse_start, shown_time
 from bookkeeper.streams.segments.named import NamedSegments
 from bookkeeper.topics import backlog, consumer
-from bookkeeper.topics.producer import partition_of_key
+from bookkeeper.topics.key_hash import partition_of_key
 from tests.support.keyed_payloads import random_payload
 from tests.support.monitored import monitored  # noqa: F401
 

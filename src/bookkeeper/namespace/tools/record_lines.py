@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import base64
 import json
+from json.encoder import encode_basestring
 
 from ...streams.dlsn import position_text
 from ...streams.formats.keyed import Headers, encode_keyed
@@ -19,7 +20,7 @@ from ...topics.records import TopicRecord
 def value_line(record: Record) -> bytes:
     """Return a record's value, or its typed row as JSON."""
     if record.schema is not None:
-        return json.dumps(to_json(record.row), ensure_ascii=False).encode() + b"\n"
+        return _row_text(record).encode() + b"\n"
     return (record.value or b"") + b"\n"
 
 
@@ -43,33 +44,47 @@ def parse_keyed_line(line: bytes, *, headers: Headers, tombstones: bool) -> byte
 
 
 def json_line(record: Record) -> bytes:
-    """Return a record with all its fields as a JSON object. A field that is not UTF-8 gets the suffix `_base64`."""
-    row: dict[str, object] = {
-        "position": position_text(record.position),
-        "txid": record.txid,
-        "sequence": record.sequence_id,
-    }
+    """Return a record with all its fields as a JSON object. A field that is not UTF-8 gets the suffix `_base64`.
+
+    The members are written as `json.dumps` would write them, at less than half its cost.
+    """
+    members = [
+        f'"position": "{position_text(record.position)}", "txid": {record.txid}, "sequence": {record.sequence_id}'
+    ]
     typed = record.schema is not None
-    row |= {"row": to_json(record.row)} if typed else _field("data", record.payload)
+    members.append(f'"row": {_row_text(record)}' if typed else _member("data", record.payload))
     if isinstance(record, DecodedRecord):
-        row |= _field("key", record.key) | ({} if typed else _field("value", record.value))
-        row["headers"] = [{"name": name} | _field("value", value) for name, value in record.headers]
-        row["timestamp"] = record.timestamp
-    return json.dumps(row, ensure_ascii=False).encode() + b"\n"
+        members.append(_member("key", record.key))
+        if not typed:
+            members.append(_member("value", record.value))
+        members.append(f'{_headers(record.headers)}, "timestamp": {_number(record.timestamp)}')
+    return f"{{{', '.join(members)}}}\n".encode()
 
 
 def topic_json_line(record: TopicRecord) -> bytes:
     """Like `json_line`, for a record of a topic."""
-    row = {"partition": record.partition, "offset": record.offset, "timestamp": record.timestamp}
-    headers = [{"name": name} | _field("value", value) for name, value in record.headers]
-    fields = row | _field("key", record.key) | _field("value", record.value) | {"headers": headers}
-    return json.dumps(fields, ensure_ascii=False).encode(errors="backslashreplace") + b"\n"
+    place = f'"partition": {record.partition}, "offset": {record.offset}, "timestamp": {_number(record.timestamp)}'
+    fields = f"{_member('key', record.key)}, {_member('value', record.value)}, {_headers(record.headers)}"
+    return f"{{{place}, {fields}}}\n".encode(errors="backslashreplace")
 
 
-def _field(name: str, data: bytes | None) -> dict[str, object]:
+def _row_text(record: Record) -> str:
+    return json.dumps(to_json(record.row), ensure_ascii=False)
+
+
+def _number(number: int | None) -> int | str:
+    return "null" if number is None else number
+
+
+def _headers(headers: Headers) -> str:
+    items = [f'{{"name": {encode_basestring(name)}, {_member("value", value)}}}' for name, value in headers]
+    return f'"headers": [{", ".join(items)}]'
+
+
+def _member(name: str, data: bytes | None) -> str:
     if data is None:
-        return {name: None}
+        return f'"{name}": null'
     try:
-        return {name: data.decode()}
+        return f'"{name}": {encode_basestring(data.decode())}'
     except UnicodeDecodeError:
-        return {f"{name}_base64": base64.b64encode(data).decode()}
+        return f'"{name}_base64": "{base64.b64encode(data).decode()}"'

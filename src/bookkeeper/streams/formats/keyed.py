@@ -12,7 +12,9 @@ A record of a stream is bytes. Where the stream's policy has the codec `kv1`, th
     ...     ...     the value: what is left
 
 Varints have seven bits per byte, lowest first. A record without the three magic bytes, such as one written before the
-codec was set, is all value. Readers treat a malformed one in the same way. `keyed_fields` has the parser.
+codec was set, is all value. Readers treat a malformed one in the same way.
+
+`keyed_fields` has the parser and the encoder.
 """
 
 from __future__ import annotations
@@ -20,10 +22,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
-from struct import Struct
 
-from ...errors import IncorrectParameterError
-from ...protocol import protobuf
 from ..errors import CorruptEntryError
 from .keyed_fields import (
     HAS_HEADERS,
@@ -36,8 +35,9 @@ from .keyed_fields import (
     strict_fields_of,
     value_of,
 )
+from .keyed_fields import encode_keyed as encode_keyed
 
-_MILLISECONDS = Struct(">q")
+_TIME_SIZE = 8
 _HEAD = len(MAGIC) + 1
 _TOMBSTONES = frozenset(
     MAGIC + bytes((HAS_KEY | NO_VALUE | more,)) for more in (0, HAS_TIME, HAS_HEADERS, HAS_TIME | HAS_HEADERS)
@@ -91,35 +91,6 @@ class KeyedRecord:
             raise CorruptEntryError(f"malformed keyed record: {error}", _HEAD) from None
 
 
-def encode_keyed(
-    value: bytes | None, key: bytes | None = None, headers: Headers = (), event_ms: int | None = None
-) -> bytes:
-    """Encode a value, key, headers and timestamp as one payload, without creating a `KeyedRecord`."""
-    flags = 0
-    parts = [b""]
-    if event_ms is not None:
-        if not -(1 << 63) <= event_ms < 1 << 63:
-            raise IncorrectParameterError(f"{event_ms} ms is out of range for a timestamp")
-        flags |= HAS_TIME
-        parts.append(_MILLISECONDS.pack(event_ms))
-    if key is not None:
-        flags |= HAS_KEY
-        parts += protobuf.varint(len(key)), key
-    if headers:
-        flags |= HAS_HEADERS
-        parts.append(protobuf.varint(len(headers)))
-        for name, content in headers:
-            text = name.encode()
-            parts += protobuf.varint(len(text)), text
-            parts += (b"\0",) if content is None else (protobuf.varint(len(content) + 1), content)
-    if value is None:
-        flags |= NO_VALUE
-    else:
-        parts.append(value)
-    parts[0] = MAGIC + bytes((flags,))
-    return b"".join(parts)
-
-
 def is_encoded(payload: bytes) -> bool:
     """Return whether the readers of a keyed stream take a payload for anything but a plain value."""
     return payload.startswith(MAGIC) and value_of(payload) != payload
@@ -130,7 +101,7 @@ def time_range(payloads: Sequence[bytes]) -> tuple[int, int] | None:
 
     Payloads with the same flags and sign sort by their timestamps, so the usual batch needs no code per record.
     """
-    low, high, end = min(payloads), max(payloads), _HEAD + _MILLISECONDS.size
+    low, high, end = min(payloads), max(payloads), _HEAD + _TIME_SIZE
     if high < _TIME_ONLY or low[: len(MAGIC)] > MAGIC:
         return None
     if low[: _HEAD + 1] == high[: _HEAD + 1] and len(low) >= end <= len(high):

@@ -1,14 +1,16 @@
-"""The parser of the codec `kv1`, which `keyed` describes. Python readers, the broker and Spark all use it. Compiled."""
+"""Parses and encodes the codec `kv1`, which `keyed` describes. All readers share this parser. Compiled."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final, final
+from operator import index
+from typing import Any, Final, final
 
-from librt.strings import read_i32_be, read_i64_be
-from mypy_extensions import i64
+from librt.strings import BytesWriter, read_i32_be, read_i64_be, write_i32_be, write_i64_be
+from mypy_extensions import i32, i64
 
-from .varints import ByteCursor, varint_size
+from ...errors import IncorrectParameterError
+from .varints import ByteCursor, varint_size, write_varint
 
 MAGIC: Final = b"KV\x01"
 HEAD: Final = 0x4B560100
@@ -210,3 +212,38 @@ def split_payloads(
         headers.append(fields.headers())
         times.append(fields.timestamp())
     return values, keys, headers, times
+
+
+def encode_keyed(value: Any, key: Any = None, headers: Any = (), event_ms: Any = None) -> bytes:
+    """Encode the fields of a `KeyedRecord` as one payload. They are untyped, because compiled code would refuse the
+    buffers and NumPy integers that applications may use."""
+    flags: i64 = NO_VALUE if value is None else 0
+    flags |= (0 if key is None else HAS_KEY) | (HAS_HEADERS if headers else 0) | (0 if event_ms is None else HAS_TIME)
+    out = BytesWriter()
+    write_i32_be(out, i32(HEAD | flags))
+    if event_ms is not None:
+        if not -(1 << 63) <= event_ms < 1 << 63:
+            raise IncorrectParameterError(f"{event_ms} ms is out of range for a timestamp")
+        write_i64_be(out, index(event_ms))
+    if key is not None:
+        _write_sized(out, _as_bytes(key), 0)
+    if flags & HAS_HEADERS:
+        write_varint(out, len(headers))
+        for name, content in headers:
+            _write_sized(out, name.encode(), 0)
+            if content is None:
+                write_varint(out, 0)
+            else:
+                _write_sized(out, _as_bytes(content), 1)
+    if value is not None:
+        out.write(_as_bytes(value))
+    return out.getvalue()
+
+
+def _as_bytes(data: Any) -> bytes:
+    return data if isinstance(data, bytes) else bytes(memoryview(data))
+
+
+def _write_sized(out: BytesWriter, data: bytes, added: i64) -> None:
+    write_varint(out, len(data) + added)
+    out.write(data)

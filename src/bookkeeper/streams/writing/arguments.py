@@ -125,13 +125,15 @@ def _optional(what: str, data: object) -> bytes | None:
 def _headers(headers: object) -> list[tuple[str, bytes | None]]:
     if headers is None:
         return []
-    if not isinstance(headers, Iterable):
-        wrong_type("the headers", "a mapping or a list of (name, value) pairs", headers)
+    if not isinstance(headers, list | tuple):  # the checks for abstract types are slow
+        if not isinstance(headers, Iterable):
+            wrong_type("the headers", "a mapping or a list of (name, value) pairs", headers)
+        headers = headers.items() if isinstance(headers, Mapping) else headers
     found = []
-    for header in headers.items() if isinstance(headers, Mapping) else headers:
+    for header in headers:
         match header:
             case (str(name), value):
-                found.append((name, _optional(f"header {name!r}", value)))
+                found.append((name, value if type(value) is bytes else _optional(f"header {name!r}", value)))
             case (name, _):
                 wrong_type("a header's name", "a str", name)
             case _:
