@@ -69,6 +69,7 @@ CHANGES = pa.unify_schemas(
 
 ROW_GROUP_BYTES, ROW_GROUP_ROWS = 64 << 20, 1 << 20
 MAX_OPEN_FILES = 64
+DECODED_ROWS, DECODED_BYTES = 4096, 8 << 20
 
 
 class RunTasks(Protocol):
@@ -129,7 +130,7 @@ class Staging:
     def __call__(self, unit: Partition) -> Staged:
         with connected(self.registry, legacy=self.decoding.legacy) as registry:
             decoder, keys = RecordDecoder(self.decoding, registry), Keys(registry, self.comparison)
-            for records in read_streams(self.reads, unit):
+            for records in _merged(read_streams(self.reads, unit)):
                 decoder.add(records)
             own = [*RECORD_COLUMNS.items(), *[(HEADERS, HEADERS_TYPE)] * ("headers" in self.reads.columns)]
             rows, schema = decoder.rows, schema_of(struct_of([(VALUE, decoder.columns.row), *own]))
@@ -178,6 +179,22 @@ class Staging:
         ranges = ranges_of(rows, registry=self.registry is not None)
         omits, links = changes[UNAVAILABLE].null_count < len(changes), bool(pc.any(changes[REKEYED]).as_py())
         return StagedKeys(hashes, exchanged, ranges, keys.kinds, _key_columns(rows, keys), omits=omits, links=links)
+
+
+def _merged(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    """Join batches of few records, such as large ones, because decoding a batch has a fixed cost for each column."""
+    waiting: list[pa.RecordBatch] = []
+    for batch in batches:
+        waiting.append(batch)
+        if sum(map(len, waiting)) >= DECODED_ROWS or sum(each.nbytes for each in waiting) >= DECODED_BYTES:
+            yield _joined(waiting)
+            waiting = []
+    if waiting:
+        yield _joined(waiting)
+
+
+def _joined(batches: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
+    return batches[0] if len(batches) == 1 else pa.Table.from_batches(batches).combine_chunks().to_batches()[0]
 
 
 def _key_columns(batches: Sequence[pa.RecordBatch], keys: Keys) -> dict[tuple[str, ...], set[str]]:
