@@ -364,8 +364,7 @@ def _last_of_simple_keys(versions: pa.Table, *, every: bool) -> tuple[np.ndarray
     order = np.lexsort((offsets, txids, kinds, keys))
     last = order[np.diff(keys[order], append=-1) != 0]
     special = (partitions != partitions[last][keys]) | every
-    lone_rows = (np.bincount(keys)[keys] == 1) & ~versions[DELETED].fill_null(True).to_numpy()
-    special |= versions[POSITION].is_valid().to_numpy() & ~lone_rows
+    special |= versions[POSITION].is_valid().to_numpy() & ~_ends_with_newest_row(versions, keys, last)[keys]
     for name in UNAVAILABLE, ORIGINS:
         special |= versions[name].is_valid().to_numpy()
     replayed, kept = np.zeros(len(last), bool), np.zeros(len(keys), bool)
@@ -373,6 +372,22 @@ def _last_of_simple_keys(versions: pa.Table, *, every: bool) -> tuple[np.ndarray
     kept[last[~replayed]] = True
     others = order[replayed[keys[order]]]
     return kept, (others, keys[others])
+
+
+def _ends_with_newest_row(versions: pa.Table, keys: np.ndarray, last: np.ndarray) -> np.ndarray:
+    """Select the keys whose `last` version is a new row that no source position shows to have been sent again.
+
+    While a primary key is changing, any deletion may supply its values, so a key with one is not selected then.
+    """
+    kinds = versions[KIND].to_numpy()
+    deleted = versions[DELETED].fill_null(False).to_numpy()
+    positions = versions[POSITION].fill_null(-1).to_numpy()
+    selected = (kinds[last] == Kind.NEW) & ~deleted[last]
+    selected[keys[positions > positions[last][keys]]] = False
+    may_link = versions[ORIGINS].null_count < len(versions) or pc.any(versions[REKEYED]).as_py()
+    if may_link:
+        selected[keys[deleted]] = False
+    return np.asarray(selected)
 
 
 Outcome = tuple[Version, Origins]
