@@ -106,6 +106,8 @@ class KeyedSpans(NamedTuple):
         return flagged
 
     def _bytes(self, ranges: npt.NDArray[np.void], valid: Mask) -> pa.Array:
+        if not valid.any():
+            return pa.nulls(len(valid), pa.binary())
         starts = ranges["at"].astype(np.int64)
         return buffers.with_nulls(buffers.slices(self.data, starts, starts + np.maximum(ranges["size"], 0)), valid)
 
