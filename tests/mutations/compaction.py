@@ -95,8 +95,8 @@ def survivors_lose_their_slots(monkeypatch):
 
 @mutation(compacting("skipped"))
 def readers_resume_at_the_next_entry(monkeypatch):
-    def rounded_up(self, start):
-        return blocks(self, start._replace(entry=start.entry + bool(start.slot), slot=0))
+    def rounded_up(self, start, *window):
+        return blocks(self, start._replace(entry=start.entry + bool(start.slot), slot=0), *window)
 
     blocks = CompactedSegment.blocks
     monkeypatch.setattr(CompactedSegment, "blocks", rounded_up)

@@ -11,7 +11,7 @@ import pytest
 
 from bookkeeper.errors import StreamMetadataError
 from bookkeeper.streams.errors import SchemaError
-from bookkeeper.streams.rows import arrow
+from bookkeeper.streams.rows import arrow, vectors
 from bookkeeper.streams.rows.arrow import decode_rows, encode_rows
 from bookkeeper.streams.rows.ddl import parse_columns, parse_type
 from bookkeeper.streams.rows.schema import StreamSchema, header_of
@@ -27,7 +27,7 @@ PRICE = DataType("decimal", (), 5, 2)
 def decoder(request, monkeypatch):
     """Forces one of the two decoders."""
     vectorised = request.param == "vectorised"
-    monkeypatch.setattr(arrow, "BYTES_PER_STEP", 0.01 if vectorised else math.inf)
+    monkeypatch.setattr(vectors, "BYTES_PER_STEP", 0.01 if vectorised else math.inf)
     if vectorised:
         monkeypatch.delattr(arrow, "_by_rows")
 
@@ -106,7 +106,7 @@ def test_invalid_utf8_is_refused():
 
 
 def test_damaged_rows_do_not_affect_their_neighbours(monkeypatch):
-    monkeypatch.setattr(arrow, "BYTES_PER_STEP", 0.01)
+    monkeypatch.setattr(vectors, "BYTES_PER_STEP", 0.01)
     schema = StreamSchema((row_type(text="string", n=array_of(DataType("bigint")), x="double"),))
     row = {"text": "abc", "n": [1 << 40, None], "x": 0.5}
     good = schema.encode(row)
