@@ -42,6 +42,7 @@ ARGUMENTS = {
     "tiering": f"{SHORT} --scale 0.01",
     "sites": "--pairs 1 --minutes 0.1 --scale 0.01",
     "readers": f"--pairs 1 --scale 0.01 {BASELINE}",
+    "interfaces": "--pairs 1 --scale 0.03",
     "kafka": f"{SHORT} --warm 2",
     "sharing": f"{SHORT} --warm 2 --scale 0.02",
     "startup": "--pairs 1",
