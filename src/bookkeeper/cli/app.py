@@ -6,6 +6,7 @@ table therefore repeats each command's summary, and a test keeps the two equal.
 
 from __future__ import annotations
 
+import copy
 import importlib
 import platform
 from dataclasses import dataclass
@@ -33,11 +34,14 @@ class CommandInfo:
     name: str
     help: str
 
-    def load(self, command: str) -> Any:
-        """Import the module that defines a command, and build the Typer command or group from it."""
+    def load(self, command: str, subcommand: str = "") -> Any:
+        """Import the module that defines a command, and build the Typer command or group from it.
+
+        If the group has `subcommand`, its other subcommands are left out, because each takes time to build.
+        """
         found = getattr(importlib.import_module(f".{self.module}", __package__), self.name)
         if isinstance(found, typer.Typer):
-            loaded: Any = get_group(found)
+            loaded: Any = get_group(_narrowed(found, subcommand))
         else:
             single = typer.Typer(add_completion=False, pretty_exceptions_enable=False, rich_markup_mode="rich")
             single.command(command)(grouped(found))
@@ -45,6 +49,15 @@ class CommandInfo:
         loaded.name = command
         add_examples(command, loaded)
         return loaded
+
+
+def _narrowed(group: typer.Typer, subcommand: str) -> typer.Typer:
+    chosen = [each for each in group.registered_commands if each.name == subcommand]
+    if not chosen:
+        return group
+    narrowed = copy.copy(group)
+    narrowed.registered_commands = chosen
+    return narrowed
 
 
 SUBJECTS = {
@@ -146,7 +159,9 @@ class _LazyCommand(TyperCommand):
 
     def make_context(self, info_name: str | None, args: list[str], parent: Any = None, **extra: Any) -> Any:
         assert self.name is not None
-        return self.home.load(self.name).make_context(info_name, translate(self.name, args), parent, **extra)
+        words = translate(self.name, args)
+        command = self.home.load(self.name, next(iter(words), ""))
+        return command.make_context(info_name, words, parent, **extra)
 
 
 class _Commands(TyperGroup):

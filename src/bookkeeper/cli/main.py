@@ -14,6 +14,8 @@ STARTUP_GC_THRESHOLD = 200_000
 def main() -> None:
     """Run the command line. Ctrl-C ends it with exit code 130, and without a traceback."""
     gc.set_threshold(STARTUP_GC_THRESHOLD)
+    # Pydantic would search all installed packages for plugins, and show them the settings with their secrets.
+    os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "__all__")
     try:
         from .app import app
 
