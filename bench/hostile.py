@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 import bookkeeper
-from bookkeeper.bookie.storage.db_storage import MIB
+from bookkeeper.bookie.memory_budget import MIB
 from bookkeeper.histogram import Histogram
 from bookkeeper.runtime.real import run as run_on_loop
 

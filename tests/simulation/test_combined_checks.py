@@ -5,7 +5,7 @@ import errno
 
 import pytest
 
-from bookkeeper.doctor.snapshot import EXAMPLES
+from bookkeeper.doctor.thresholds import EXAMPLES
 from bookkeeper.errors import MetadataError
 from tests.simulator.checkers.history import Violation
 from tests.simulator.faults.outages import LONG_OUTAGE

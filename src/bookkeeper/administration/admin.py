@@ -3,14 +3,16 @@
     async with bookkeeper.connect_admin("zk://zk1:2181/ledgers") as admin:
         await admin.repair.pause()
 
-docs/develop/administration.md is its manual.
+docs/develop/administration.md is its manual. Together the operations need most of the package, and a process uses few
+of them. So each group is imported on first use, and backups and the diagnosis import what they need when they run.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import cached_property
 from types import TracebackType
-from typing import Self
+from typing import TYPE_CHECKING, Self
 
 from ..client.arguments import wrong_type
 from ..client.client import BookKeeper, connect
@@ -22,17 +24,19 @@ from ..runtime import Runtime
 from ..runtime.real import RealRuntime
 from ..security.profiles import ProfilePath, settings_of
 from .backup.operations import Backups
-from .bookies import Bookies
-from .cluster import Cluster
 from .context import AdminContext
 from .diagnosing import Diagnostics
-from .ledgers import Ledgers
-from .losses import Losses
-from .low_level import LowLevel
-from .quotas import Quotas
-from .rebalancing import Rebalancing
-from .repair import Repairs
-from .tier import Tier
+
+if TYPE_CHECKING:
+    from .bookies import Bookies
+    from .cluster import Cluster
+    from .ledgers import Ledgers
+    from .losses import Losses
+    from .low_level import LowLevel
+    from .quotas import Quotas
+    from .rebalancing import Rebalancing
+    from .repair import Repairs
+    from .tier import Tier
 
 
 def connect_admin(
@@ -105,24 +109,6 @@ class Admin(Diagnostics, Backups):
 
     def _bind(self, context: AdminContext) -> None:
         super().__init__(context)
-        self.bookies = Bookies(context)
-        """Lists, assigns, drains and decommissions bookies."""
-        self.repair = Repairs(context)
-        """Controls autorecovery, and re-replicates a bookie's data manually."""
-        self.rebalancing = Rebalancing(context)
-        """Evens out the disk usage of the bookies."""
-        self.losses = Losses(context)
-        """Finds ledgers that cannot be repaired, and accepts their data loss."""
-        self.ledgers = Ledgers(context)
-        """Lists, diagnoses and deletes ledgers without their passwords."""
-        self.cluster = Cluster(context)
-        """Identifies, creates and tests the cluster."""
-        self.quotas = Quotas(context)
-        """Limits the rates of Kafka clients."""
-        self.tier = Tier(context)
-        """Moves closed ledgers to a bucket in object storage, and back."""
-        self.low_level = LowLevel(context)
-        """Edits cookies and other raw metadata, as Java's admin shell does."""
         self._close: Callable[[], Awaitable[None]] | None = None
 
     async def _own(self, close: Callable[[], Awaitable[None]], prepare: Callable[[], Awaitable[None]]) -> Self:
@@ -135,6 +121,69 @@ class Admin(Diagnostics, Backups):
             await close()
             raise
         return self
+
+    @cached_property
+    def bookies(self) -> Bookies:
+        """Lists, assigns, drains and decommissions bookies."""
+        from .bookies import Bookies
+
+        return Bookies(self._context)
+
+    @cached_property
+    def repair(self) -> Repairs:
+        """Controls autorecovery, and re-replicates a bookie's data manually."""
+        from .repair import Repairs
+
+        return Repairs(self._context)
+
+    @cached_property
+    def rebalancing(self) -> Rebalancing:
+        """Evens out the disk usage of the bookies."""
+        from .rebalancing import Rebalancing
+
+        return Rebalancing(self._context)
+
+    @cached_property
+    def losses(self) -> Losses:
+        """Finds ledgers that cannot be repaired, and accepts their data loss."""
+        from .losses import Losses
+
+        return Losses(self._context)
+
+    @cached_property
+    def ledgers(self) -> Ledgers:
+        """Lists, diagnoses and deletes ledgers without their passwords."""
+        from .ledgers import Ledgers
+
+        return Ledgers(self._context)
+
+    @cached_property
+    def cluster(self) -> Cluster:
+        """Identifies, creates and tests the cluster."""
+        from .cluster import Cluster
+
+        return Cluster(self._context)
+
+    @cached_property
+    def quotas(self) -> Quotas:
+        """Limits the rates of Kafka clients."""
+        from .quotas import Quotas
+
+        return Quotas(self._context)
+
+    @cached_property
+    def tier(self) -> Tier:
+        """Moves closed ledgers to a bucket in object storage, and back."""
+        from .tier import Tier
+
+        return Tier(self._context)
+
+    @cached_property
+    def low_level(self) -> LowLevel:
+        """Edits cookies and other raw metadata, as Java's admin shell does."""
+        from .low_level import LowLevel
+
+        return LowLevel(self._context)
 
     @property
     def client(self) -> BookKeeper:

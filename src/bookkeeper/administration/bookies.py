@@ -7,10 +7,9 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import StrEnum
+from typing import TYPE_CHECKING
 
-from ..autorecovery import manual
-from ..autorecovery.rebalancing.rebalancer import DEFAULT_RATE
-from ..bookie.live_settings import Change
+from ..autorecovery.rebalancing.defaults import DEFAULT_RATE
 from ..client.placement import mapping
 from ..client.placement.groups import ALL, check_group_name
 from ..client.placement.topology import parse_location
@@ -24,11 +23,13 @@ from ..errors import (
 )
 from ..metadata.api import BookieServiceInfo, Mode
 from ..types import BookieId
-from .bookie_api import MODE, SETTINGS, BookieApi
 from .context import Operations, bookie_id, bookie_ids, check_range, check_type, listed, operation
 from .progress import Progress, ProgressCallback, ignore
-from .rebalancing import RebalanceResult, Rebalancing
-from .sanity import try_bookie
+
+if TYPE_CHECKING:
+    from ..bookie.live_settings import Change
+    from .bookie_api import BookieApi
+    from .rebalancing import RebalanceResult
 
 POLL_SECONDS = 0.2
 
@@ -147,6 +148,8 @@ class Bookies(Operations):
     @operation
     async def test(self, bookie: str, *, entries: int = 10, seconds: float = 60.0) -> None:
         """Write, verify and delete a ledger on one bookie. Raises `BookKeeperError` if that fails within `seconds`."""
+        from .sanity import try_bookie
+
         check_range("the number of entries", entries, 1)
         await self._context.require_known(name := bookie_id(bookie))
         await try_bookie(self._driver, self._context.client, name, entries=entries, timeout=seconds)
@@ -187,6 +190,8 @@ class Bookies(Operations):
         Raises `BookieNotFoundError` if it is not running, `IllegalOpError` if it cannot become writable, and
         `BookKeeperError` if its API is off or refuses the request.
         """
+        from .bookie_api import MODE
+
         name = bookie_id(bookie)
         response = await (await self._api([name])).put(name, MODE, {"readOnly": read_only})
         if response.get("readOnly") and not read_only:
@@ -201,6 +206,9 @@ class Bookies(Operations):
         A value of None restores what the bookie started with. Nothing changes unless every bookie accepts a dry run
         first: check the result's `errors`. Raises `BookieNotFoundError` for a bookie that is not running.
         """
+        from ..bookie.live_settings import Change
+        from .bookie_api import SETTINGS
+
         check_type("the settings", values, Mapping)
         api = await self._api(sorted(await self._running() if bookies is None else bookie_ids(bookies)))
         responses, errors = await api.put_all(SETTINGS, values, dry_run="true")
@@ -215,6 +223,8 @@ class Bookies(Operations):
         return SettingsResult(changes, errors)
 
     async def _api(self, bookies: Sequence[BookieId]) -> BookieApi:
+        from .bookie_api import BookieApi
+
         context, services = self._context, {bookie: await self.endpoints(bookie) for bookie in bookies}
         if not services:
             raise BookieNotFoundError(f"no bookie is running in the cluster at {context.uri}")
@@ -227,6 +237,8 @@ class Bookies(Operations):
 
         This is `rebalancing.run(drain=[bookie])`. Raises `BookieNotFoundError` if the bookie is not running.
         """
+        from .rebalancing import Rebalancing
+
         return await Rebalancing(self._context).run(drain=[bookie], rate=rate, progress=progress)
 
     @operation
@@ -239,6 +251,8 @@ class Bookies(Operations):
         Raises `UnsafeOperationError` while the bookie is registered, `IllegalOpError` if autorecovery is paused or not
         running, and `BookieNotFoundError` if neither the cluster nor a ledger knows the bookie, unless `missing_ok`.
         """
+        from ..autorecovery import manual
+
         name, stage = bookie_id(bookie), "re-replicating ledgers"
         if not missing_ok:
             await self._context.require_known_or_used(name)

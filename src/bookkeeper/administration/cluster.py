@@ -12,12 +12,8 @@ from ..metadata.api import Mode
 from ..metadata.cluster_state.bookie_records import cluster_directory
 from ..metadata.cluster_state.format_level import FORMAT_LEVEL, create_cluster, raise_format_level
 from ..metadata.members import HasNodes
-from ..namespace.opening import open_namespace
-from ..streams.namespaces.discovery import find_namespaces
-from ..topics.upgrade import check_upgrade, upgrade_namespace
 from ..types import BookieId
 from .context import Operations, check_range, operation
-from .sanity import try_ledger
 
 TEST_ENTRY = bytes(range(100))
 
@@ -99,6 +95,10 @@ class Cluster(Operations):
         Raises `OldBrokerError`, and changes nothing, while a broker of such a release is registered, and
         `UnsafeOperationError` while such a node with a join file is running.
         """
+        from ..namespace.opening import open_namespace
+        from ..streams.namespaces.discovery import find_namespaces
+        from ..topics.upgrade import check_upgrade, upgrade_namespace
+
         if not isinstance(namespaces, list | tuple) or not all(isinstance(each, str) for each in namespaces):
             wrong_type("namespaces", "a list of paths or addresses", namespaces)
         client, tree, opened = self._context.client, self._driver.tree, []
@@ -136,6 +136,8 @@ class Cluster(Operations):
         self, *, ensemble_size: int = 3, write_quorum: int = 2, ack_quorum: int = 2, entries: int = 1000
     ) -> int:
         """Write, verify and delete a ledger, and return its id. Raises `BookKeeperError` if a step fails."""
+        from .sanity import try_ledger
+
         check_range("the number of entries", entries, 1)
         writer = await self._context.client.create_ledger(
             ensemble_size=ensemble_size,

@@ -12,12 +12,9 @@ import inspect
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 
-from ..autorecovery.manual import dependent_ledgers
-from ..autorecovery.repair import Repair, repair_with
 from ..client.arguments import check_integer, wrong_type
-from ..client.client import BookKeeper
 from ..config import ServerConfiguration
 from ..errors import (
     BookieNotFoundError,
@@ -30,6 +27,10 @@ from ..errors import (
 from ..metadata.api import MetadataDriver
 from ..runtime import Runtime
 from ..types import BookieId, parse_bookie_id
+
+if TYPE_CHECKING:
+    from ..autorecovery.repair import Repair
+    from ..client.client import BookKeeper
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -60,6 +61,8 @@ class AdminContext:
 
     def repair(self, **overrides: Any) -> Repair:
         """Create the component that re-replicates ledgers, with `overrides` applied to the settings."""
+        from ..autorecovery.repair import repair_with
+
         return repair_with(self.runtime, self.settings.model_copy(update=overrides), self.driver, self.client)
 
     async def require_cluster(self) -> None:
@@ -74,6 +77,8 @@ class AdminContext:
 
     async def require_known_or_used(self, bookie: BookieId) -> None:
         """Like `require_known`, but also accept a bookie that has lost its cookie while ledgers still need it."""
+        from ..autorecovery.manual import dependent_ledgers
+
         try:
             await self.require_known(bookie)
         except BookieNotFoundError:

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
-from ..autorecovery.tiering.status import TierStatus
-from ..doctor.checks import run_checks
 from ..doctor.findings import UNCHECKED, Finding, Severity, by_severity
-from ..doctor.inspection import inspect_cluster
-from ..doctor.namespaces.space import space_findings
-from ..doctor.namespaces.streams import stream_findings
-from ..doctor.snapshot import Snapshot, Thresholds
+from ..doctor.thresholds import Thresholds
 from ..errors import IncorrectParameterError
 from .context import Operations, operation
 from .progress import Progress, ProgressCallback, ignore
+
+if TYPE_CHECKING:
+    from ..autorecovery.tiering.status import TierStatus
 
 DEFAULTS = Thresholds()
 
@@ -68,6 +67,12 @@ class Diagnostics(Operations):
         to respond, and about a consumer group that is `lag` records behind. With `metadata_only`, it can only report
         that the store holds no cluster, and raises `IllegalOpError` otherwise.
         """
+        from ..doctor.checks import run_checks
+        from ..doctor.inspection import inspect_cluster
+        from ..doctor.namespaces.space import space_findings
+        from ..doctor.namespaces.streams import stream_findings
+        from ..doctor.snapshot import Snapshot
+
         _check_number("disk_full", disk_full, 0, 1)
         _check_number("slow_seconds", slow_seconds, 0)
         _check_number("lag", lag, 1)

@@ -6,8 +6,9 @@ from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
+from ..autorecovery.rebalancing.defaults import DEFAULT_RATE, DEFAULT_TOLERANCE
 from ..autorecovery.rebalancing.plan import Blocked, Move, Plan
-from ..autorecovery.rebalancing.rebalancer import DEFAULT_RATE, DEFAULT_TOLERANCE, Goal, Rebalancer, has_rack_source
+from ..autorecovery.rebalancing.rebalancer import Goal, Rebalancer, has_rack_source
 from ..client.client import BookKeeper, connect
 from ..client.context import Placement
 from ..client.placement.mapping import read_assignments
@@ -17,7 +18,6 @@ from ..metadata.api import MetadataDriver
 from ..metadata.cluster_state.rebalance_status import RebalanceStatus
 from ..types import BookieId
 from .context import Operations, bookie_ids, check_range, operation
-from .draining import OpenSegments
 from .progress import Progress, ProgressCallback, ignore
 
 MIN_RATE = 1000
@@ -112,6 +112,8 @@ class Rebalancing(Operations):
     @asynccontextmanager
     async def _rebalancer(self, goal: Goal, progress: ProgressCallback) -> AsyncIterator[tuple[Rebalancer, Placement]]:
         """Yield a rebalancer that respects the racks in the metadata store, even if this client's settings do not."""
+        from .draining import OpenSegments
+
         context, client = self._context, self._context.client
         await context.require_cluster()
 

@@ -5,13 +5,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
+from typing import TYPE_CHECKING
 
-from ..client.client import RESERVED, BookKeeper
-from ..client.writer import LedgerWriter
+from ..client.client import RESERVED
 from ..errors import BKError, BookKeeperError
 from ..metadata.api import MetadataDriver
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..types import BookieId, DigestType
+
+if TYPE_CHECKING:
+    from ..client.client import BookKeeper
+    from ..client.writer import LedgerWriter
 
 AT_ONCE = 100
 """The number of appends in flight."""

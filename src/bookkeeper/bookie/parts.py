@@ -25,10 +25,10 @@ from .journal.journal import Journal
 from .journal.journals import Journals
 from .journal.last_mark import MarkFiles
 from .ledgers import LedgerTable
+from .memory_budget import memory_budget
 from .server.context import Context
 from .server.service import RequestService
 from .stats import BookieStats
-from .storage.db_storage import memory_budget
 from .storage.engines import create_storage
 from .storage.gc.store_guard import StoreGuard
 from .storage.storage import LedgerStorage

@@ -2,43 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 
 from ..config import ServerConfiguration
-from ..http_api.metrics.exposition import Exposition, Windows
-from ..http_api.metrics.page import METRICS
+from ..http_api.metrics.exposition import METRICS, Exposition, Windows
 from ..http_api.metrics.process import process_metrics
 from ..http_api.supervised import serve_supervisor
-from ..runtime import Runtime
 from ..runtime.steps import one_by_one
 from ..security.handshake import printable
 from ..security.tls import expiries
 from ..topics.members import Endpoint
 from ..topics.topic import OFFSETS_TOPIC
-from ..web.messages import Handler, Reply, Request, text
-from ..web.security import metrics_server
-from ..web.server import AdminServer
-from .config import BrokerConfiguration
+from ..web.messages import Reply, Request, text
 from .errors import StartConflictError
 from .groups.metrics import group_metrics
 from .server import Broker
+from .startup import http_server, metrics_endpoint
 
 QUANTILE_WINDOW_SECONDS = 60.0
-
-
-def http_server(
-    runtime: Runtime, config: BrokerConfiguration, settings: ServerConfiguration, handlers: Mapping[str, Handler]
-) -> AdminServer:
-    """Return the server for `metrics.address`, with the tokens and TLS of `settings`. Raises `ConfigurationError`."""
-    settings = settings.model_copy(update={"allowUnauthenticatedAccess": config.allow_unauthenticated_access})
-    host = _address(config).host
-    return metrics_server(runtime, settings, host, handlers, {"/ready", "/heartbeat"}, host_setting="metrics.address")
-
-
-def _address(config: BrokerConfiguration) -> Endpoint:
-    host, _, port = config.metrics_address.rpartition(":")
-    return Endpoint(host.strip("[]"), int(port))
 
 
 @asynccontextmanager
@@ -62,7 +44,7 @@ async def serve_metrics(broker: Broker, settings: ServerConfiguration | None = N
 
     handlers = {"/metrics": metrics, "/ready": ready, "/heartbeat": heartbeat}
     server = http_server(runtime, broker.config, settings or ServerConfiguration(), handlers)
-    address = _address(broker.config)
+    address = metrics_endpoint(broker.config)
     async with AsyncExitStack() as held:
         held.push_async_callback(server.close)
         serve_supervisor(runtime, handlers, held)

@@ -10,10 +10,13 @@ from ..properties import Properties, read_text
 from ..runtime import Runtime
 from ..security.exposure import ALLOW_UNAUTHENTICATED
 from ..settings.security import BROKER_KEYS, refuse_ignored, repeated_security_settings
+from ..streams.brokers import Endpoint
 from ..topics.acls import AUTHORIZER_ADVICE
 from ..types import is_loopback
+from ..web.messages import Handler
+from ..web.security import metrics_server
+from ..web.server import AdminServer
 from .config import BrokerConfiguration, check_listeners
-from .metrics import http_server
 
 
 def read_properties(path: Path, environ: Mapping[str, str]) -> dict[str, str]:
@@ -34,6 +37,20 @@ def check_ports(runtime: Runtime, config: BrokerConfiguration, settings: ServerC
     check_listeners(config)
     if config.metrics_address:
         http_server(runtime, config, settings, {})  # loads the tokens and key stores; never started
+
+
+def http_server(
+    runtime: Runtime, config: BrokerConfiguration, settings: ServerConfiguration, handlers: Mapping[str, Handler]
+) -> AdminServer:
+    """Return the server for `metrics.address`, with the tokens and TLS of `settings`. Raises `ConfigurationError`."""
+    settings = settings.model_copy(update={"allowUnauthenticatedAccess": config.allow_unauthenticated_access})
+    host = metrics_endpoint(config).host
+    return metrics_server(runtime, settings, host, handlers, {"/ready", "/heartbeat"}, host_setting="metrics.address")
+
+
+def metrics_endpoint(config: BrokerConfiguration) -> Endpoint:
+    host, _, port = config.metrics_address.rpartition(":")
+    return Endpoint(host.strip("[]"), int(port))
 
 
 def changed_defaults(config: BrokerConfiguration, settings: ServerConfiguration) -> Iterator[str]:

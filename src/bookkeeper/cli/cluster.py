@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
-from ..autorecovery.rebalancing.rebalancer import DEFAULT_RATE
+from ..autorecovery.rebalancing.defaults import DEFAULT_RATE
 from ..errors import ConfigurationError, UnsafeOperationError
 from ..node import ca_replacement, installation
 from ..node.join_file import JoinFile, check_host, loopback_address, require_driver

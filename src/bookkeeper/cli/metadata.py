@@ -16,7 +16,7 @@ from ..administration.backup.operations import RestoreResult
 from ..runtime import Runtime
 from ..runtime.disk.files import RealFiles
 from .logs import LogFormat, LogFormatOption, LogLevel, LogLevelOption, log_to_stderr
-from .options import Commands, ForceOption, duration_option
+from .options import Commands, ForceOption, JsonOption, duration_option
 from .output import (
     EXIT_USAGE,
     cli_errors,
@@ -27,11 +27,11 @@ from .output import (
     print_line,
     print_notice,
     print_ready,
+    print_result,
     showing_progress,
 )
 from .session import Access, administer, check_address, stoppable
 from .settings import ClusterOptions
-from .shell.cluster import initnewcluster
 
 app = Commands("Create, upgrade, back up and restore a cluster's metadata.")
 
@@ -54,7 +54,14 @@ NamespacesOption = Annotated[
     typer.Option("--namespace", metavar="PATH", help="Back up this stream namespace instead of searching. Repeatable."),
 ]
 
-app.command("init")(initnewcluster)
+
+@app.command("init")
+def init_command(cluster: ClusterOptions, as_json: JsonOption = False) -> None:
+    """Create a cluster in the metadata store. Fails if one exists."""
+    where = cluster.address()
+    instance_id = administer(cluster, lambda admin: admin.cluster.create(), Access.NEW_STORE).instance_id
+    text = f"Successfully initialized new cluster at {where} InstanceId: {instance_id}"
+    print_result(as_json, {"uri": where, "instance_id": instance_id}, text)
 
 
 @app.command("upgrade")

@@ -10,7 +10,7 @@ from typing import Annotated
 
 import typer
 
-from ..bookie.bookie import ExitCode
+from ..bookie.host.exit_code import ExitCode
 from ..config import ServerConfiguration
 from ..errors import BookKeeperError, ConfigurationError
 from ..node.directory import NodeDirectory

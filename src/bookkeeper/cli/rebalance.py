@@ -13,8 +13,9 @@ import typer
 
 from ..administration import Admin, Progress, RebalancePlan, RebalanceResult
 from ..administration.rebalancing import MIN_RATE
+from ..autorecovery.rebalancing.defaults import DEFAULT_RATE, DEFAULT_TOLERANCE
 from ..autorecovery.rebalancing.plan import OPEN
-from ..autorecovery.rebalancing.rebalancer import DEFAULT_RATE, DEFAULT_TOLERANCE, Goal
+from ..autorecovery.rebalancing.rebalancer import Goal
 from ..errors import ConfigurationError
 from ..types import parse_bookie_id
 from ..units import parse_rate

@@ -12,16 +12,13 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
-from typing import Annotated, Any, NoReturn
+from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import typer
 
-from ..bookie.bookie import Bookie, ExitCode
-from ..bookie.host import engine_marker
+from ..bookie.host.exit_code import ExitCode
 from ..bookie.host.identity import identify
 from ..bookie.host.validate import check_directories_are_named
-from ..bookie.repair.peers import Peers
-from ..bookie.storage.engines import engine_on_disk
 from ..config import ServerConfiguration
 from ..errors import BookKeeperError, ConfigurationError
 from ..metadata.uri import configured_service_uri, parse_service_uri
@@ -36,6 +33,10 @@ from .logs import LogFormat, LogFormatOption, LogLevel, LogLevelOption, VerboseO
 from .options import java_option
 from .output import execute, fail, failing_on, print_notice, print_ready, text_of
 from .settings import ConfOption, Sources
+
+if TYPE_CHECKING:
+    from ..bookie.bookie import Bookie
+    from ..bookie.repair.peers import Peers
 
 log = logging.getLogger(__name__)
 
@@ -213,6 +214,8 @@ async def _recover(runtime: Runtime, config: ServerConfiguration) -> None:
 
 
 async def _serve(runtime: Runtime, config: ServerConfiguration, settings_file: Mapping[str, str]) -> ExitCode:
+    from ..bookie.bookie import Bookie
+
     with _invalid_settings():
         config = await checked_for_bookie(runtime, config)
     if config.allocatorPoolingPolicy == "PooledDirect":  # reuse the large buffers of batches and responses
@@ -307,6 +310,9 @@ async def _run(
 async def _start(
     runtime: Runtime, server: Bookie, config: ServerConfiguration, settings_file: Mapping[str, str]
 ) -> None:
+    from ..bookie.host import engine_marker
+    from ..bookie.storage.engines import engine_on_disk
+
     with directory_lock.starting(config):
         with contextlib.suppress(ConfigurationError, OSError):  # the start reports those
             engine = engine_on_disk(runtime.files, config)

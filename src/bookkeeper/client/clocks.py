@@ -11,13 +11,15 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from ..errors import BKError, MetadataError
 from ..protocol.messages import WALL_CLOCK, GetBookieInfoRequest, GetBookieInfoResponse
 from ..runtime import Runtime
 from ..types import BookieId
-from .client import BookKeeper
+
+if TYPE_CHECKING:
+    from .client import BookKeeper
 
 TOLERANCE_MS = 1000
 """Clocks that differ by no more than this agree."""

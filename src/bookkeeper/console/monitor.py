@@ -25,7 +25,8 @@ from ..doctor.findings import Finding
 from ..doctor.inspection import inspect_ledgers, inspect_status
 from ..doctor.namespaces.space import space_findings
 from ..doctor.namespaces.streams import stream_findings
-from ..doctor.snapshot import LedgerStats, LedgerTally, Snapshot, Thresholds
+from ..doctor.snapshot import LedgerStats, LedgerTally, Snapshot
+from ..doctor.thresholds import Thresholds
 from ..errors import BookKeeperError, CorruptMetadata, ServiceUnavailable
 from ..http_api.metrics.store import StoreMonitor
 from ..metadata.api import BookieServiceInfo

@@ -22,9 +22,7 @@ from ..metadata.cluster_state.restores import HoldStatus
 from ..metadata.members import Members
 from ..metadata.space import Space, Usage
 from ..types import BookieId
-
-EXAMPLES = 5
-"""The number of ledgers, streams or groups that a finding names. It only counts the rest."""
+from .thresholds import EXAMPLES, Thresholds
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,18 +41,6 @@ class Probe:
     def used(self) -> float:
         """The used fraction of the bookie's ledger disks, from 0 to 1."""
         return 1 - self.free / self.total if self.total else 0.0
-
-
-@dataclass(frozen=True, slots=True)
-class Thresholds:
-    """The thresholds at which `doctor` warns."""
-
-    disk_full: float = 0.9
-    """The used fraction of a bookie's disks. Bookies become read-only at `diskUsageThreshold`, 0.95 by default."""
-    slow_seconds: float = 1.0
-    """A bookie's response time for a request that needs no disk access."""
-    lag: int = 100_000
-    """The number of records by which a consumer group is behind."""
 
 
 @dataclass(slots=True)
@@ -125,7 +111,7 @@ class Snapshot:
     """The local clock, as an offset like those of `clocks`."""
     limits: dict[int, int] = field(default_factory=dict)
     """The most bookies of one machine in an ensemble, for the sizes that the checks consider."""
-    thresholds: Thresholds = Thresholds()
+    thresholds: Thresholds = field(default_factory=Thresholds)
     bookies: dict[BookieId, Probe] = field(default_factory=dict)
     """The probe of each registered bookie."""
     services: dict[BookieId, BookieServiceInfo] = field(default_factory=dict)

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from typing import TYPE_CHECKING
 
-from .snapshot import EXAMPLES, LedgerTally, Snapshot
+from .thresholds import EXAMPLES
+
+if TYPE_CHECKING:
+    from .snapshot import LedgerTally, Snapshot
 
 LIST_LOSSES = "If that is impossible, `bookkeeper losses` shows what would be lost"
 

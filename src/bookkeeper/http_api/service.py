@@ -10,9 +10,9 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
+from typing import TYPE_CHECKING
 
 from ..autorecovery.daemon import AutoRecovery
-from ..bookie.bookie import Bookie
 from ..bookie.live_settings import LiveSettings
 from ..config import ServerConfiguration
 from ..runtime import Runtime
@@ -21,13 +21,14 @@ from ..web.routes import PROBES
 from ..web.security import metrics_server, secured_server
 from .api.access import Access
 from .api.bookies import BookieEndpoints
-from .api.collection import CollectionEndpoints
 from .api.ledgers import LedgerEndpoints
 from .api.recovery import Background, RecoveryEndpoints
 from .api.settings import SettingsEndpoint
-from .api.this_bookie import NOT_READY, ThisBookieEndpoints
 from .metrics.page import Metrics
 from .supervised import serve_supervisor
+
+if TYPE_CHECKING:
+    from ..bookie.bookie import Bookie
 
 log = logging.getLogger(__name__)
 
@@ -78,6 +79,9 @@ def _api(
     runtime: Runtime, config: ServerConfiguration, metrics: Metrics, bookie: Bookie | None, held: AsyncExitStack
 ) -> dict[str, Handler]:
     """Return the handlers of all endpoints by path, and register their cleanup with `held`."""
+    from .api.collection import CollectionEndpoints
+    from .api.this_bookie import ThisBookieEndpoints
+
     access, background = Access(runtime, config), Background(runtime)
     held.push_async_callback(access.close)
     held.push_async_callback(background.close)
@@ -99,6 +103,7 @@ def _api(
 
 def _addressed(bookie: Bookie, handler: Handler) -> Handler:
     """Refuse a request whose parameter `expected_bookie` shows that it has reached the wrong process."""
+    from .api.this_bookie import NOT_READY
 
     async def checked(request: Request) -> Reply:
         expected = request.parameters.get("expected_bookie")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from ..bookie.storage.db_storage import MAX_DEFAULT_BUDGET, MEMORY_SHARE
+from ..bookie.memory_budget import MAX_DEFAULT_BUDGET, MEMORY_SHARE
 from ..processes.instances import MAX_INSTANCES
 
 MIB, GIB = 1 << 20, 1 << 30

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
-from ..bookie.bookie import ExitCode
+from ..bookie.host.exit_code import ExitCode
 from ..config import ServerConfiguration
 from ..errors import BookKeeperError, ConfigurationError, MetadataError
 from ..metadata import open_driver

@@ -12,7 +12,7 @@ from ..administration.backup.schedule import DEFAULT_INTERVAL_SECONDS
 from ..bookie.file_names import INSTANCE_PREFIX, VERSION_FILE, current
 from ..bookie.host.directories import Directories
 from ..bookie.host.validate import validate
-from ..bookie.storage.db_storage import memory_budget
+from ..bookie.memory_budget import memory_budget
 from ..config import ServerConfiguration
 from ..errors import ConfigurationError, CorruptMetadata
 from ..metadata.formats.cookie import Cookie, parse_cookie

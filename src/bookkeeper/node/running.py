@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 
-from ..bookie.bookie import ExitCode
+from ..bookie.host.exit_code import ExitCode
 from ..bookie.storage.reserve import Reserve
 from ..processes import notification
 from ..processes.instances import left_out

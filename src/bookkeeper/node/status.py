@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from ..config import ServerConfiguration
-from ..http_api.metrics.page import METRICS
+from ..http_api.metrics.exposition import METRICS
 from ..processes.supervisor import Child
 from ..runtime import Runtime
 from ..web.client import HttpError, get_from_child

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ..bookie.file_names import INSTANCE_PREFIX, current
-from ..bookie.storage.db_storage import MIB, memory_budget
+from ..bookie.memory_budget import MIB, memory_budget
 from ..config import ServerConfiguration
 from ..errors import ConfigurationError
 from ..runtime import Files, Runtime

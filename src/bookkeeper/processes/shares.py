@@ -5,7 +5,7 @@ The defaults suit one bookie per machine. A value that the operator has set appl
 
 from __future__ import annotations
 
-from ..bookie.journal.journal import DIRECT_MEMORY_SHARE
+from ..bookie.memory_budget import DIRECT_MEMORY_SHARE
 from ..config import ServerConfiguration
 
 SMALLEST_QUEUE_MB = 16

@@ -11,12 +11,12 @@ from dataclasses import dataclass, field
 from ..errors import BookKeeperError
 from ..metadata.cluster_state.backup_file import Cluster, Cookie, Header, Ledger, Line, TreeNode
 from ..metadata.formats.ledger import parse
+from ..metadata.ledger_metadata import STREAM_MARK
 from ..metadata.stores.id_blocks import BLOCK_BITS
 from ..record_format import RecordFormat, Style
 from ..streams.catalog import layout
 from ..streams.catalog.pages import segment_records
 from ..streams.formats.segment import Truncation, decode_segment
-from ..streams.ledgers import MARK
 
 _RECEIPT = re.compile(r"/\.receipts/(\d+)/(\d+)$")
 _STAMPED = re.compile(r"/\.(config(/streams/[^/]+)?|kafka/(acls|credentials|quotas))$|/<default>/subscribers/[^/]+$")
@@ -104,7 +104,7 @@ def summarise(lines: Iterable[Line], uri: str) -> tuple[Baseline, set[int]]:
                 _add_node(baseline, named, line)
         elif isinstance(line, Ledger):
             newest = newest or {None, *(each.last_ledger for each in baseline.streams.values())}
-            if is_unnamed := line.id not in named and MARK.encode() in line.data:
+            if is_unnamed := line.id not in named and STREAM_MARK.encode() in line.data:
                 unnamed.add(line.id)
             if line.id in newest or (is_unnamed and line.open):
                 with suppress(BookKeeperError):

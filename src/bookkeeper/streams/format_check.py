@@ -6,12 +6,16 @@ level, and so do bookies, which the upgrade may need.
 
 from __future__ import annotations
 
-from ..client.client import BookKeeper
+from typing import TYPE_CHECKING
+
 from ..errors import ConfigurationError
 from ..metadata.cluster_state.format_level import FORMAT_LEVEL, NO_LEVEL, raise_format_level, read_format_level
 from ..metadata.tree import RecordTree
 from .catalog import layout
 from .namespaces.discovery import find_namespaces
+
+if TYPE_CHECKING:
+    from ..client.client import BookKeeper
 
 PROFILES = ".profiles"
 

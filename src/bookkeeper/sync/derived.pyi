@@ -16,7 +16,7 @@ from ..administration.rebalancing import RebalancePlan, RebalanceResult
 from ..administration.repair import RepairMark, RepairStatus
 from ..administration.tier import TierVerification
 from ..autorecovery.manual import LedgerOutcome
-from ..autorecovery.rebalancing.rebalancer import DEFAULT_RATE, DEFAULT_TOLERANCE
+from ..autorecovery.rebalancing.defaults import DEFAULT_RATE, DEFAULT_TOLERANCE
 from ..autorecovery.renames import Renamed
 from ..autorecovery.tiering.status import TierStatus
 from ..autorecovery.unrecoverable import Loss

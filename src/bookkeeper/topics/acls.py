@@ -11,17 +11,19 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from enum import IntEnum
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ..errors import InvalidArgumentError, StreamMetadataError
 from ..record_format import RecordFormat, Style
 from ..streams.formats.label import Action
-from ..streams.operations import Streams
 from .access_lists import AccessList
 from .errors import TopicError, TopicLimitError
 from .hosts import is_range, parse_range
 from .lists import Keyed
 from .topic import DIRECTORY
+
+if TYPE_CHECKING:
+    from ..streams.operations import Streams
 
 CLUSTER_NAME = "kafka-cluster"
 WILDCARD = "*"

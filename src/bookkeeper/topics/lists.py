@@ -12,16 +12,18 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mappi
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 
 from ..errors import StreamMetadataError
 from ..metadata.transactions import TreeTransaction, transact
 from ..metadata.tree import Node, Write
 from ..record_format import RecordFormat, Style
-from ..streams.operations import Streams
 from .parts import Parts, bucket_of, encode_head, is_head, parts_directory, read_parts, unpack
 from .tables import Rows, decode_table
 from .topic import DIRECTORY
+
+if TYPE_CHECKING:
+    from ..streams.operations import Streams
 
 T = TypeVar("T")
 

@@ -9,15 +9,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from ..errors import NotEnoughBookiesError
-from ..streams.context import NamespaceContext
 from ..streams.ledgers import Replication
 from ..streams.policies.quorums import MinQuorums
 from ..streams.retention.policies import StreamPolicy
 from ..types import Quorums
 from .errors import InvalidReplicationFactorError, InvalidTopicConfigError
 from .topic import Configs, Topic
+
+if TYPE_CHECKING:
+    from ..streams.context import NamespaceContext
 
 MAX_REPLICAS = 16
 MIN_INSYNC = "min.insync.replicas"

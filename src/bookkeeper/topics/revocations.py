@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import aclosing, suppress
+from typing import TYPE_CHECKING
 
 from ..client.context import Store
 from ..errors import ServiceUnavailable
@@ -18,7 +19,9 @@ from ..metadata.cluster_state.profile_list import StoredProfiles
 from ..metadata.cluster_state.tier_config import Ownership, StoredTierConfig, TierConfig, TierState
 from ..runtime.tasks import both
 from ..security.access import Role
-from ..streams.context import NamespaceContext
+
+if TYPE_CHECKING:
+    from ..streams.context import NamespaceContext
 
 COPY_SECONDS = 20.0
 """The longest wait for the copies. It outlasts the session of a killed machine, and ends before a Kafka client's

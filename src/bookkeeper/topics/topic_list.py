@@ -8,16 +8,18 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from ..errors import StreamMetadataError
 from ..metadata.transactions import TreeTransaction
 from ..record_format import RecordFormat, Style
-from ..streams.operations import Streams
 from .errors import TopicLimitError
 from .lists import Contents, Keyed, SharedList
 from .parts import is_head, parts_directory, unpack
 from .topic import DIRECTORY, NO_LEADER, OFFSETS_TOPIC, Topic, decode_topics, encode_topics
+
+if TYPE_CHECKING:
+    from ..streams.operations import Streams
 
 MAX_PARTITIONS = 20_000
 MAX_RECORD_BYTES = 700_000

@@ -48,7 +48,7 @@ def test_command_table_matches_each_commands_help(name: str) -> None:
     assert loaded.help.split("\n\n")[0].replace("\n", " ") == COMMANDS[name].help
 
 
-@pytest.mark.parametrize("moment", ["typer", "bookkeeper.cli.app", "bookkeeper.config", "bookkeeper.bookie.bookie"])
+@pytest.mark.parametrize("moment", ["typer", "bookkeeper.cli.app", "bookkeeper.config", "bookkeeper.settings.startup"])
 def test_ctrl_c_while_a_command_is_imported_ends_it_without_a_traceback(moment: str) -> None:
     program = (
         "import sys\n"

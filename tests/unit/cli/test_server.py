@@ -114,7 +114,7 @@ async def test_a_full_disk_at_startup_is_reported_with_its_file(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     error = OSError(errno.ENOSPC, "No space left on device", "/data/l1/current/0.log")
-    monkeypatch.setattr(server, "Bookie", lambda *_, **__: FakeBookie(starts=False, error=error))
+    monkeypatch.setattr("bookkeeper.bookie.bookie.Bookie", lambda *_, **__: FakeBookie(starts=False, error=error))
     assert await server._serve(RealRuntime(), CONFIG, {}) is ExitCode.SERVER_EXCEPTION
     assert capsys.readouterr().err == "error: /data/l1/current/0.log: No space left on device\n"
 
@@ -127,7 +127,7 @@ async def test_a_bookie_that_cannot_be_closed_is_ended_with_its_process(
     bookie.code = ExitCode.BOOKIE_EXCEPTION
     bookie.failure = OSError(5, "Input/output error", "/journal/1.txn")
     await bookie.stop()
-    monkeypatch.setattr(server, "Bookie", lambda *_, **__: bookie)
+    monkeypatch.setattr("bookkeeper.bookie.bookie.Bookie", lambda *_, **__: bookie)
     ended: list[int] = []
     runtime: Any = RealRuntime()
     runtime.end_process = ended.append

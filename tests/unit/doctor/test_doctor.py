@@ -28,7 +28,8 @@ from bookkeeper.doctor.checks.repair import repair_needs_space
 from bookkeeper.doctor.findings import Finding, Severity
 from bookkeeper.doctor.inspection import classify, inspect_cluster
 from bookkeeper.doctor.replicas import replicas_left
-from bookkeeper.doctor.snapshot import EXAMPLES, LedgerStats, LedgerTally, Probe, Snapshot, Thresholds
+from bookkeeper.doctor.snapshot import LedgerStats, LedgerTally, Probe, Snapshot
+from bookkeeper.doctor.thresholds import EXAMPLES, Thresholds
 from bookkeeper.errors import CorruptMetadata
 from bookkeeper.metadata.api import Versioned
 from bookkeeper.metadata.cluster_state.backup_status import BackupStatus, BackupSummary

@@ -8,30 +8,23 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
-from ...autorecovery.tiering.status import read_status
-from ...autorecovery.tiering.switching import refuse_drill
 from ...client.arguments import wrong_type
 from ...client.client import BookKeeper, connect
 from ...errors import MetadataError, NotInitialized, StalePlanError, StreamError, UnsafeOperationError
-from ...metadata.cluster_state.backup_file import Header
 from ...metadata.cluster_state.format_level import LEVEL_WITH_RECEIPTS
 from ...metadata.cluster_state.restores import BUCKET_REMEDY, RestoreRecords
 from ...metadata.stores.identity import RESTORING
 from ...metadata.uri import parse_service_uri
-from ...restoring.expiring import Expiring, find_expiring
-from ...restoring.report import RollForwardReport
-from ...restoring.roll_forward import absent_bookies, read_report, roll_forward
-from ...streams.catalog.receipts import certain_ms
-from ...streams.operations import Streams
-from ...streams.retention.policies import StreamPolicy
 from ..context import Operations, operation
 from ..progress import ProgressCallback, ignore
-from .access import read_access_copy
-from .export import write_backup
-from .files import BackupInfo, FilePath, as_path, check_destination, open_verified, replace_backup
-from .namespaces import select_namespaces
-from .restore import check_target, restore
+
+if TYPE_CHECKING:
+    from ...restoring.expiring import Expiring
+    from ...restoring.report import RollForwardReport
+    from ...streams.operations import Streams
+    from .files import BackupInfo, FilePath
 
 REPORT_POLLS, REPORT_POLL_SECONDS = 100, 0.2
 """Bound the wait for bookies to update their reports after rolling forward."""
@@ -86,6 +79,8 @@ class ResumeGcPlan:
 
 
 def _namespaces(client: BookKeeper, report: RollForwardReport) -> list[Streams]:
+    from ...streams.operations import Streams
+
     return [
         Streams(client, client.context.driver.tree, path, None, None, AsyncExitStack()) for path in report.namespaces
     ]
@@ -105,6 +100,11 @@ class Backups(Operations):
 
         Raises `BackupError` if `path` holds anything else or a namespace is missing, and `OSError` if writing fails.
         """
+        from ...metadata.cluster_state.backup_file import Header
+        from .export import write_backup
+        from .files import as_path, check_destination, replace_backup
+        from .namespaces import select_namespaces
+
         runtime, destination = self._context.runtime, as_path(path).resolve()
         if not isinstance(namespaces, list | tuple | None) or not all(isinstance(n, str) for n in namespaces or ()):
             wrong_type("namespaces", "a list of paths", namespaces)
@@ -125,6 +125,10 @@ class Backups(Operations):
         Connect with `metadata_only=True`, because a client cannot connect to an empty store. Raises `BackupError` if
         the file is missing or damaged, or if the store holds ledgers, bookies or another incomplete restore.
         """
+        from .access import read_access_copy
+        from .files import as_path, open_verified
+        from .restore import check_target
+
         uri = self._context.uri
         parse_service_uri(uri)  # namespaces record it, and a client that was given a driver has none
         if not isinstance(backup_directories, list | tuple):
@@ -147,6 +151,11 @@ class Backups(Operations):
         After a failure or cancellation, clients and bookies refuse the store until this is run again. Raises
         `StalePlanError` if the file or the store has changed, and `BackupError` as `plan_restore` does.
         """
+        from ...streams.catalog.receipts import certain_ms
+        from .access import read_access_copy
+        from .files import open_verified
+        from .restore import check_target, restore
+
         if not isinstance(plan, RestorePlan):
             wrong_type("the plan", "a RestorePlan from plan_restore", plan)
         runtime, uri = self._context.runtime, self._context.uri
@@ -179,6 +188,8 @@ class Backups(Operations):
         In a cluster with a bucket, it waits up to a minute for autorecovery to import the uploads, and then raises
         `MetadataError`, also with `force`.
         """
+        from ...restoring.roll_forward import absent_bookies, read_report, roll_forward
+
         records = RestoreRecords(self._driver, await self._instance_id())
         if (state := await records.roll_forward_state()) and not state.value.done:
             await self._await_import(records)
@@ -216,6 +227,9 @@ class Backups(Operations):
         risk or a later restore that the plan does not cover. Even with `force`, it raises `UnsafeOperationError` until
         the uploads in the cluster's bucket are imported.
         """
+        from ...autorecovery.tiering.switching import refuse_drill
+        from ...streams.retention.policies import StreamPolicy
+
         if not isinstance(plan, ResumeGcPlan):
             wrong_type("the plan", "a ResumeGcPlan from plan_resume_gc", plan)
         if (found := await self._suspension()) is None:
@@ -238,6 +252,8 @@ class Backups(Operations):
 
     async def _await_import(self, records: RestoreRecords) -> None:
         """Give autorecovery time to import the bucket's uploads, unless something is known to hinder it."""
+        from ...autorecovery.tiering.status import read_status
+
         for _ in range(IMPORT_POLLS):
             if not await records.awaits_import():
                 return
@@ -255,6 +271,8 @@ class Backups(Operations):
             )
 
     async def _expiring(self, report: RollForwardReport | None) -> tuple[Expiring, ...]:
+        from ...restoring.expiring import find_expiring
+
         if report is None or not report.namespaces:
             return ()
         async with self._connected() as client:
@@ -263,6 +281,8 @@ class Backups(Operations):
 
     async def _suspension(self) -> tuple[ResumeGcPlan, int] | None:
         """Return the current plan for resuming garbage collection, and the version of the record that suspends it."""
+        from ...restoring.roll_forward import read_report
+
         instance_id = await self._instance_id()
         if (status := await RestoreRecords(self._driver, instance_id).status()) is None:
             return None

@@ -24,6 +24,7 @@ from ...metadata.tree import EphemeralNode
 from ...runtime import TaskScope, guarded
 from ...types import BookieId
 from ..repair import repair_with
+from .defaults import DEFAULT_RATE, DEFAULT_TOLERANCE
 from .inventory import read_inventory
 from .mover import PlannedMoves
 from .plan import OPEN, Move, Plan, make_plan
@@ -31,8 +32,6 @@ from .throttle import Throttle
 
 log = logging.getLogger(__name__)
 
-DEFAULT_TOLERANCE = 0.1
-DEFAULT_RATE = 16_000_000
 
 POLL_SECONDS = 1.0
 STATUS_SECONDS = 5.0

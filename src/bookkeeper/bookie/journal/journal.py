@@ -35,6 +35,7 @@ from ...config import ServerConfiguration
 from ...errors import FatalBookieError
 from ...runtime import NO_SPACE, Runtime, TimerHandle
 from ..file_names import journal_ids, journal_name
+from ..memory_budget import DIRECT_MEMORY_SHARE
 from ..stats import OpStats
 from .capacity import Capacity
 from .file import JournalFile, write_again
@@ -47,9 +48,6 @@ from .space import NEW_FILE_BYTES, Growth, JournalSpace
 from .writer import JournalWriter
 
 log = logging.getLogger(__name__)
-
-DIRECT_MEMORY_SHARE = 0.05
-"""The fraction of physical memory that all journal queues together may use if `journalMaxMemorySizeMb` is not set."""
 
 LARGEST_ENTRY = 64 << 20
 """When replaying a journal without checksums, such as Java's, a record counts as torn if it exceeds both this many

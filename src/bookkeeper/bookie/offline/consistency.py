@@ -14,7 +14,8 @@ from ...errors import BookieError, CorruptStorageError
 from ...runtime import KeyValueStore, Runtime
 from ..file_names import LEDGERS, LOCATIONS, current
 from ..host.directories import Directories
-from ..storage.db_storage import directory_options, memory_budget
+from ..memory_budget import memory_budget
+from ..storage.db_storage import directory_options
 from ..storage.engines import SORTED, engine_on_disk
 from ..storage.entry_log.directories import LogDirectories
 from ..storage.flusher import DirectoryOptions

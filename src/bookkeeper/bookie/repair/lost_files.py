@@ -20,8 +20,9 @@ from ...errors import CorruptStorageError
 from ...runtime import Files, Runtime
 from ..file_names import LABEL_FILE, LEDGERS, LOCATIONS, RESERVED_INODES, VERSION_FILE, current, journal_ids
 from ..host.directories import Directories
+from ..memory_budget import memory_budget
 from ..storage import interleaved
-from ..storage.db_storage import directory_options, memory_budget
+from ..storage.db_storage import directory_options
 from ..storage.engines import DB, choose_engine, has_database, lost_indexes, remove_stale_catalog
 from ..storage.entry_log.writer import list_logs
 from ..storage.index import fences

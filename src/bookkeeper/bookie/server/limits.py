@@ -16,7 +16,7 @@ from typing import Generic, Protocol, TypeVar
 from ...config import ServerConfiguration
 from ...runtime import Runtime
 from ...runtime.waiting.wait_queue import OneByOne
-from ..storage.db_storage import memory_budget
+from ..memory_budget import memory_budget
 from .scheduler import Peer
 
 MIN_MEMORY_FRAMES = 16

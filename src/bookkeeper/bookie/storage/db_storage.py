@@ -10,16 +10,11 @@ from ...config import ServerConfiguration
 from ...errors import ConfigurationError
 from ...runtime import Runtime
 from ..file_names import current
+from ..memory_budget import MIB, memory_budget
 from .flusher import DirectoryOptions, Layout
 from .index.db import DbIndex, open_db_index
 from .index.rebuild import AcceptLoss
 from .storage import LedgerStorage
-
-MIB = 1 << 20
-
-MEMORY_SHARE = 4
-"""`directMemoryBudgetMb` defaults to physical memory divided by this value, up to `MAX_DEFAULT_BUDGET`."""
-MAX_DEFAULT_BUDGET = 2048 * MIB
 
 CACHE_SHARE = 4
 """By default, the write cache and the read cache each get the bookie's memory budget divided by this number."""
@@ -27,13 +22,9 @@ CACHE_SHARE = 4
 LEDGERS_BLOCK_CACHE = 4 * MIB
 """The block cache size of the `ledgers` database. It is small because that database is read only at startup."""
 
-
-def memory_budget(runtime: Runtime, configuration: ServerConfiguration) -> int:
-    """The bytes of memory from which default cache sizes are derived, like Java's maximum direct memory. This is
-    `directMemoryBudgetMb` if set, or else a fraction of physical memory."""
-    if configuration.directMemoryBudgetMb is not None:
-        return configuration.directMemoryBudgetMb * MIB
-    return min(runtime.physical_memory() // MEMORY_SHARE, MAX_DEFAULT_BUDGET)
+LEDGERS_WRITE_BUFFER = 8 * MIB
+"""The size of each of that database's two memtables. Every flush adds the changed ledgers to one, however few ledgers
+there are, so it grows until it is full. With RocksDB's default of 64 MB, that takes half a day under a light load."""
 
 
 def directory_options(configuration: ServerConfiguration, budget: int, directories: int) -> DirectoryOptions:
@@ -67,7 +58,7 @@ def directory_options(configuration: ServerConfiguration, budget: int, directori
             "level0_files": configuration.dbStorage_rocksDB_numFilesInLevel0,
             "max_level1": configuration.dbStorage_rocksDB_maxSizeInLevel1MB * MIB,
         },
-        ledgers={"compression": "snappy", "block_cache": LEDGERS_BLOCK_CACHE},
+        ledgers={"compression": "snappy", "block_cache": LEDGERS_BLOCK_CACHE, "write_buffer": LEDGERS_WRITE_BUFFER},
         reserved_space=configuration.dbStorage_reservedSpaceMb * MIB,
     )
 

@@ -14,8 +14,9 @@ from ...config import ServerConfiguration
 from ...errors import CorruptStorageError
 from ...runtime import Files, Runtime
 from ..file_names import current, mark_name
+from ..memory_budget import memory_budget
 from .compaction import measure
-from .db_storage import directory_options, memory_budget
+from .db_storage import directory_options
 from .entry_log import format as log_format
 from .entry_log.directories import LogDirectories
 from .entry_log.rebuilding import log_records

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from .. import recovery, why
+from .. import metadata, recovery, why
 from ..options import Commands
 from . import (
     autorecovery,
@@ -27,7 +27,7 @@ app = Commands("Administer clusters and inspect a bookie's files, as with BookKe
 
 SUBJECTS: dict[str, dict[str, Any]] = {
     "Cluster": {
-        "initnewcluster": cluster.initnewcluster,
+        "initnewcluster": metadata.init_command,
         "metaformat": cluster.metaformat,
         "nukeexistingcluster": cluster.nukeexistingcluster,
         "whatisinstanceid": cluster.whatisinstanceid,

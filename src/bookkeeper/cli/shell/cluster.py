@@ -16,14 +16,6 @@ NonInteractiveOption = Annotated[
 ForceFormatOption = Annotated[bool, java_option("--force", "-f", help="With -n, format even if data exists.")]
 
 
-def initnewcluster(cluster: ClusterOptions, as_json: JsonOption = False) -> None:
-    """Create a cluster in the metadata store. Fails if one exists."""
-    where = cluster.address()
-    instance_id = administer(cluster, lambda admin: admin.cluster.create(), Access.NEW_STORE).instance_id
-    text = f"Successfully initialized new cluster at {where} InstanceId: {instance_id}"
-    print_result(as_json, {"uri": where, "instance_id": instance_id}, text)
-
-
 def metaformat(
     cluster: ClusterOptions,
     non_interactive: NonInteractiveOption = False,

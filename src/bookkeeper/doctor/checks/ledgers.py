@@ -5,7 +5,8 @@ from __future__ import annotations
 from ...client.placement.machines import mostly_absent
 from ...metadata.cluster_state.restores import BUCKET_REMEDY, UNREPORTED_REMEDY, HoldStatus
 from ..findings import Finding, Severity
-from ..snapshot import EXAMPLES, LedgerTally, Snapshot
+from ..snapshot import LedgerTally, Snapshot
+from ..thresholds import EXAMPLES
 from ..wording import LIST_LOSSES, counted, duration, restart_advice, some_ledgers
 
 OLD_LEDGER_SECONDS = 24 * 3600

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from ...metadata.space import FILLING, Space
 from ..findings import Finding, Severity
-from ..snapshot import EXAMPLES, Snapshot
+from ..snapshot import Snapshot
+from ..thresholds import EXAMPLES
 
 
 def etcd_space(snapshot: Snapshot) -> Finding | None:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from ..findings import NEEDS_ROLE, Finding, Severity
-from ..snapshot import EXAMPLES, Snapshot
+from ..snapshot import Snapshot
+from ..thresholds import EXAMPLES
 from ..wording import listed
 
 

@@ -12,7 +12,8 @@ from ...streams.namespaces.discovery import find_namespaces
 from ...topics.usage import Usage, namespace_usage
 from ...units import human_bytes
 from ..findings import Finding, Severity
-from ..snapshot import EXAMPLES, Snapshot
+from ..snapshot import Snapshot
+from ..thresholds import EXAMPLES
 from ..wording import examples
 from .attempts import unchecked
 from .holders import holders

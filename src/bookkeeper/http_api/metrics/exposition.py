@@ -13,6 +13,9 @@ from collections.abc import Callable, Mapping, Sequence
 from ...bookie.stats import OpStats
 from ...histogram import Histogram
 
+METRICS = "text/plain; version=0.0.4; charset=utf-8"
+"""The content type of a page of metrics."""
+
 QUANTILES = (0.5, 0.75, 0.95, 0.99, 0.999, 0.9999, 1.0)
 
 Labels = Mapping[str, str]

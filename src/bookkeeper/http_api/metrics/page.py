@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from ...autorecovery.daemon import AutoRecovery
-from ...bookie.bookie import Bookie
 from ...bookie.live_settings import LiveSettings
 from ...config import ServerConfiguration
 from ...metadata.api import MetadataDriver
@@ -11,15 +12,15 @@ from ...runtime import Runtime, TaskScope
 from ...security.tls import TlsContext, expiries
 from ...web.messages import Handler, Reply, Request, text
 from .autorecovery import autorecovery_metrics
-from .bookie import bookie_metrics
 from .cluster import ClusterGauges
-from .exposition import Exposition, Windows
+from .exposition import METRICS, Exposition, Windows
 from .loop import LoopStalls
 from .process import process_metrics
 from .space import SpaceGauges
 from .store import StoreMonitor
 
-METRICS = "text/plain; version=0.0.4; charset=utf-8"
+if TYPE_CHECKING:
+    from ...bookie.bookie import Bookie
 
 
 class Metrics:
@@ -74,6 +75,8 @@ class Metrics:
 
     def page(self) -> str:
         """Render all metrics in Prometheus's text format."""
+        from .bookie import bookie_metrics
+
         out = Exposition(self._windows)
         if self._bookie is not None:
             # An unreachable store cannot report that the registration has expired.

@@ -14,8 +14,9 @@ from pathlib import Path
 import pytest
 
 from bookkeeper.bookie.file_names import log_name
+from bookkeeper.bookie.memory_budget import memory_budget
 from bookkeeper.bookie.storage import partition
-from bookkeeper.bookie.storage.db_storage import DbLedgerStorage, directory_options, memory_budget
+from bookkeeper.bookie.storage.db_storage import DbLedgerStorage, directory_options
 from bookkeeper.bookie.storage.write_cache import LedgerBuffer
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.errors import (

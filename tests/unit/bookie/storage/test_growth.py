@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 import rocksdict
 
-from bookkeeper.bookie.storage.db_storage import MAX_DEFAULT_BUDGET, directory_options
+from bookkeeper.bookie.memory_budget import MAX_DEFAULT_BUDGET
+from bookkeeper.bookie.storage.db_storage import directory_options
 from bookkeeper.bookie.storage.engines import DB, ENGINES, SORTED
 from bookkeeper.bookie.storage.entry_log import format as fmt
 from bookkeeper.bookie.storage.gc import ledgers as collection
@@ -103,6 +104,21 @@ def test_tables_are_not_rewritten_without_space(tmp_path, monkeypatch):
     assert raised.value.errno == errno.ENOSPC
     assert store.upgrade_table()
     assert not store.upgrade_table()
+    store.close()
+
+
+# --- memory ---
+
+
+def test_the_same_ledgers_can_change_forever_in_bounded_memory(tmp_path):
+    options = directory_options(ServerConfiguration(), MAX_DEFAULT_BUDGET, 1).ledgers
+    keys = [KEY.pack(0, number) for number in range(1000)]
+    store = RocksStore(str(tmp_path), options, RealFiles())
+    for _ in range(200):
+        batch = store.batch()
+        batch.put_many(keys, [bytes(100)] * len(keys))
+        store.write(batch, sync=False)
+        assert store._db.property_int_value("rocksdb.size-all-mem-tables") < 18 << 20
     store.close()
 
 
