@@ -1,4 +1,4 @@
-"""`python -m tests.long.idle_nodes` prints the CPU time of three idle nodes with join files and brokers."""
+"""`python -m tests.long.idle_nodes` prints the CPU time and memory of three idle nodes with join files and brokers."""
 
 import asyncio
 import tempfile
@@ -22,6 +22,19 @@ def cpu_seconds(node):
     return found
 
 
+def memory_text(node):
+    """Describe the memory of a node's Python processes together."""
+    totals = dict.fromkeys(("Rss", "Pss", "Anonymous"), 0.0)
+    for process in (Path(f"/proc/{pid}") for pid in (node, *children(node))):
+        if (process / "comm").read_text().startswith("etcd"):
+            continue
+        for line in (process / "smaps_rollup").read_text().splitlines():
+            name, _, size = line.partition(":")
+            if name in totals:
+                totals[name] += int(size.split()[0]) * 1024 / 1e6
+    return ", ".join(f"{name} {megabytes:.0f} MB" for name, megabytes in totals.items())
+
+
 async def main(root):
     async with joined_cluster(root, 3, "--broker") as cluster:
         await asyncio.sleep(SETTLE_SECONDS)
@@ -30,6 +43,7 @@ async def main(root):
         for machine, earlier in before.items():
             used = {name: (now - earlier[name]) / SECONDS for name, now in cpu_seconds(machine.process.pid).items()}
             print(f"{sum(used.values()):.1%} of a core:", ", ".join(f"{k} {v:.2%}" for k, v in used.items()))
+            print(memory_text(machine.process.pid))
 
 
 if __name__ == "__main__":

@@ -79,9 +79,6 @@ def _api(
     runtime: Runtime, config: ServerConfiguration, metrics: Metrics, bookie: Bookie | None, held: AsyncExitStack
 ) -> dict[str, Handler]:
     """Return the handlers of all endpoints by path, and register their cleanup with `held`."""
-    from .api.collection import CollectionEndpoints
-    from .api.this_bookie import ThisBookieEndpoints
-
     access, background = Access(runtime, config), Background(runtime)
     held.push_async_callback(access.close)
     held.push_async_callback(background.close)
@@ -94,6 +91,9 @@ def _api(
     }
     if bookie is None:
         return found | {**SettingsEndpoint(metrics.settings).handlers()}
+    from .api.collection import CollectionEndpoints
+    from .api.this_bookie import ThisBookieEndpoints
+
     own = ThisBookieEndpoints(runtime, config, bookie, access)
     held.push_async_callback(own.close)
     found |= {**own.handlers(), **CollectionEndpoints(bookie, own.when_ready).handlers()}

@@ -48,6 +48,26 @@ def test_a_process_of_a_node_does_not_load_the_code_of_the_others(process: str) 
     assert loaded & unwanted == set()
 
 
+def test_autorecovery_serves_its_api_and_metrics_without_the_bookies_code() -> None:
+    program = """
+from contextlib import AsyncExitStack
+from bookkeeper.bookie.live_settings import LiveSettings
+from bookkeeper.config import ServerConfiguration
+from bookkeeper.http_api import service
+from bookkeeper.runtime.real import run
+
+async def main(runtime):
+    config = ServerConfiguration()
+    metrics = service.Metrics(runtime, config, None, LiveSettings(config))
+    async with AsyncExitStack() as held:
+        service._api(runtime, config, metrics, None, held)
+        metrics.page()
+
+run(main)
+"""
+    assert modules_after(program) & STORAGE == set()
+
+
 def test_the_unwanted_modules_exist() -> None:
     unwanted = STORAGE | STREAMS | DOCTOR | BROKER | REPAIR
     assert unwanted <= modules_after(f"import {', '.join(unwanted)}")

@@ -75,10 +75,10 @@ class Metrics:
 
     def page(self) -> str:
         """Render all metrics in Prometheus's text format."""
-        from .bookie import bookie_metrics
-
         out = Exposition(self._windows)
         if self._bookie is not None:
+            from .bookie import bookie_metrics  # autorecovery's process does without the bookie's code
+
             # An unreachable store cannot report that the registration has expired.
             bookie_metrics(self._bookie, out, expired=self._store.outage_seconds * 1000 > self._config.zkTimeout)
         if self._bookie is None or self._bookie.serving:
