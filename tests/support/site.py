@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 import re
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 from unittest.mock import MagicMock
@@ -30,7 +31,11 @@ ROOT = Path(__file__).resolve().parent.parent.parent
 TOP_PAGES = ("README.md", "CONTRIBUTING.md", "CHANGELOG.md")
 LINK = re.compile(r"\[((?:[^\[\]]|\[[^\]]*\])+)\]\(([^)\s#]+)(?:#[^)\s]*)?\)")
 
-ADMIN_GROUPS = [type(group) for name, group in vars(admin_for(MagicMock())).items() if not name.startswith("_")]
+ADMIN_GROUPS = [
+    type(getattr(admin_for(MagicMock()), name))
+    for name, member in vars(bookkeeper.Admin).items()
+    if isinstance(member, cached_property)
+]
 """The classes of the operations that applications reach through attributes of `Admin`."""
 
 

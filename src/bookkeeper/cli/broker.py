@@ -58,6 +58,7 @@ def broker(
     with failing_on(ConfigurationError):
         where.cluster.sources.refuse_ignored_security()
         config = _settings(properties, override or [], port, settings)
+        from ..broker import Broker  # noqa: F401  (loaded now, or the import would stall the metadata session)
         from ..broker.config import check_listeners
 
         check_listeners(config)  # before the store is contacted, which may be down
