@@ -164,7 +164,7 @@ def _frozen(pids: list[int]) -> Iterator[None]:
 
 async def _appends_around_a_cut(site: SecureSite, frozen: list[int]) -> Figures:
     timings: list[tuple[float, float]] = []
-    async with bookkeeper.connect(profile=site.profile) as client, client.create_ledger() as writer:
+    async with bookkeeper.connect(profile=site.profile) as client, client.create_ledger(write_quorum=3) as writer:
         await writer.append(b"opens the connections")
         admin = bookkeeper.Admin(client)
         with _frozen(frozen):
