@@ -20,7 +20,7 @@ from ..metadata.ledger_metadata import LedgerMetadata
 from ..runtime.concurrency import gather_bounded
 from ..streams.catalog.intents import read_intents
 from ..streams.ledgers import is_marked, replaceable_read_only
-from ..streams.maintenance import RECOVERED_AT_ONCE
+from ..streams.maintenance import STREAMS_AT_ONCE
 from ..streams.namespaces.discovery import find_namespaces
 from ..streams.segments.windows import NEWEST
 from ..streams.stream import Stream
@@ -75,7 +75,7 @@ class OpenSegments:
 
         return {
             record.ledger_id: record
-            for record in await gather_bounded(read, sorted(ledger_ids), RECOVERED_AT_ONCE)
+            for record in await gather_bounded(read, sorted(ledger_ids), STREAMS_AT_ONCE)
             if record is not None and not record.closed and self._drained.intersection(record.last_ensemble[1])
         }
 
@@ -86,7 +86,7 @@ class OpenSegments:
             if each.ledger_id in ledgers and is_marked(ledgers[each.ledger_id]):
                 await self._close(each.ledger_id)  # its writer died before it could start the segment
         names = [name async for name in namespace.list(recursive=True)]
-        await gather_bounded(partial(self._close_segments, namespace, ledgers), names, RECOVERED_AT_ONCE)
+        await gather_bounded(partial(self._close_segments, namespace, ledgers), names, STREAMS_AT_ONCE)
 
     async def _close_segments(self, namespace: Namespace, ledger_ids: Collection[int], name: str) -> None:
         try:

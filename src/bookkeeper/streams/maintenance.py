@@ -9,12 +9,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
 
 from ..errors import BookKeeperError, StreamNotFoundError
 from ..runtime import guarded
+from ..runtime.concurrency import gather_bounded
 from .catalog import layout
 from .catalog.records import create_if_missing
 from .compaction.compactor import Compacted
@@ -30,8 +31,8 @@ log = logging.getLogger(__name__)
 
 RESTORE_RETRY_SECONDS = 5.0
 
-RECOVERED_AT_ONCE = 64
-"""Streams that are checked for a dead writer concurrently."""
+STREAMS_AT_ONCE = 64
+"""Streams that are examined concurrently, so that their reads share requests. Only one is rewritten at a time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,32 +61,35 @@ async def maintain(context: NamespaceContext, streams: Sequence[str], orphan_gra
     retained: dict[str, Retained] = {}
     compacted: dict[str, Compacted] = {}
     failed: dict[str, BookKeeperError] = {}
+    rewriting = asyncio.Lock()
 
     async def recover_one(name: str) -> None:
         try:
             if await recover_abandoned(context, name):
                 recovered.append(name)
         except StreamNotFoundError:
-            pass  # it is gone, or the loop below reports it
+            pass  # it is gone, or `apply_policy` reports it
         except BookKeeperError as error:
             log.warning("stream %s: the segment of its dead writer could not be recovered: %s", name, error)
             failed[name] = error
 
-    for start in range(0, len(streams), RECOVERED_AT_ONCE):
-        await asyncio.gather(*map(recover_one, streams[start : start + RECOVERED_AT_ONCE]))
-    for name in streams:
+    async def apply_policy(name: str) -> None:
         try:
             stream = await Stream.load(context, name)
             if (done := await stream.purge()).deleted:
                 retained[name] = done
-            result = await stream.apply_compaction(orphan_grace=orphan_grace)
+            may_rewrite = await stream.may_be_compacted(or_merged=True)
+            async with rewriting if may_rewrite else nullcontext():
+                result = await stream.apply_compaction(orphan_grace=orphan_grace)
             if result.segments or result.merged or result.deleted:
                 compacted[name] = result
         except BookKeeperError as error:
-            if await _was_deleted(context, name, error):
-                continue
-            log.warning("stream %s: its policy could not be applied: %s", name, error)
-            failed[name] = error
+            if not await _was_deleted(context, name, error):
+                log.warning("stream %s: its policy could not be applied: %s", name, error)
+                failed[name] = error
+
+    await gather_bounded(recover_one, streams, STREAMS_AT_ONCE)
+    await gather_bounded(apply_policy, streams, STREAMS_AT_ONCE)
     collected: Collected | None = None
     try:
         collected = await Collector(context).collect(lock_timeout=0)
@@ -99,7 +103,15 @@ async def maintain(context: NamespaceContext, streams: Sequence[str], orphan_gra
     except BookKeeperError as error:
         log.warning("could not clean up after crashed writers: %s", error)
     await context.receipts(StreamPolicy()).expire()
-    return Maintained(len(streams), retained, failed, collected, sorted(recovered), orphans, compacted)
+    return Maintained(
+        streams=len(streams),
+        retained=dict(sorted(retained.items())),
+        failed=dict(sorted(failed.items())),
+        collected=collected,
+        recovered=sorted(recovered),
+        orphans=orphans,
+        compacted=dict(sorted(compacted.items())),
+    )
 
 
 async def _was_deleted(context: NamespaceContext, name: str, error: BookKeeperError) -> bool:

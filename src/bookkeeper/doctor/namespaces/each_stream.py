@@ -10,7 +10,7 @@ from typing import NamedTuple, TypeVar
 from ... import Namespace
 from ...errors import BookKeeperError, MetadataError, NotFoundError, StreamMetadataError
 from ...runtime.concurrency import gather_bounded
-from ...streams.maintenance import RECOVERED_AT_ONCE
+from ...streams.maintenance import STREAMS_AT_ONCE
 from ...streams.stream import Stream
 from ..findings import Finding
 from .attempts import TIMEOUT_SECONDS, unchecked
@@ -65,7 +65,7 @@ async def check_streams(namespace: Namespace, checks: Sequence[StreamCheck]) -> 
         for tally in _running(tallies):
             tally.stop(error)
     else:
-        await gather_bounded(partial(_examine, namespace, tallies), names, RECOVERED_AT_ONCE)
+        await gather_bounded(partial(_examine, namespace, tallies), names, STREAMS_AT_ONCE)
     return [finding for tally in tallies for finding in tally.findings()]
 
 
