@@ -1,6 +1,6 @@
 """Recovery points and takeovers of three secure nodes with 1,000 written partitions.
 
-The bucket is on SeaweedFS, behind a proxy that adds 30 ms to each request. The CPU times are those of all the nodes'
+The bucket is on SeaweedFS, behind a proxy that adds 30 ms to each request. The CPU times are those of the nodes'
 processes, and leave both out. Values have 1 KB, and compress to half.
 """
 
@@ -44,8 +44,8 @@ PATIENCE_SECONDS = 900
 class Bench:
     """The store, and one site after another."""
 
-    def __init__(self, run: Run) -> None:
-        self.partitions = run.scaled(PARTITIONS, 3)
+    def __init__(self, run: Run, partitions: int = PARTITIONS) -> None:
+        self.partitions = run.scaled(partitions, 3)
         self._root, port = run.directory(), free_port()
         endpoint, _ = run.hold(s3_server(self._root, volume_mb=1024))
         self.counter = self._root / "counts"
@@ -90,11 +90,20 @@ def _processes(site: SecureSite, machines: slice = slice(None)) -> list[int]:
     return [pid for node in nodes for pid in (node, *meter.descendants(node))]
 
 
-async def _cpu_during(site: SecureSite, work: Awaitable[object]) -> float:
-    pids = _processes(site)
-    before = meter.cpu_seconds(*pids)
+def _command_of(pid: int) -> bytes:
+    return Path(f"/proc/{pid}/cmdline").read_bytes()
+
+
+async def _cpu_during(site: SecureSite, work: Awaitable[object], unit: str, scale: float) -> Figures:
+    """Return the CPU seconds times `scale`, separately for the processes that use the bucket."""
+    groups: dict[str, list[int]] = {"bookies": [], "autorecovery": [], "others": []}
+    for pid in _processes(site):
+        words = _command_of(pid).split(b"\0")
+        name = "bookies" if b"bookie" in words else "autorecovery" if b"autorecovery" in words else "others"
+        groups[name].append(pid)
+    before = {name: meter.cpu_seconds(*pids) for name, pids in groups.items()}
     await work
-    return meter.cpu_seconds(*pids) - before
+    return {f"{name}, {unit}": (meter.cpu_seconds(*pids) - before[name]) * scale for name, pids in groups.items()}
 
 
 async def _oldest_point(site: SecureSite, work: Awaitable[object]) -> float:
@@ -111,14 +120,14 @@ async def _oldest_point(site: SecureSite, work: Awaitable[object]) -> float:
 async def _measure_load(bench: Bench, site: SecureSite, seconds: float, *, has_bucket: bool) -> Figures:
     records = round(seconds * RECORDS_PER_SECOND * bench.partitions / PARTITIONS)
     writing = bench.produce(site, records, records / seconds)
+    per_megabyte = "ms per MB", 1e9 / (records * VALUE_BYTES)
     if not has_bucket:
-        return {"CPU per MB, ms": await _cpu_during(site, writing) * 1e9 / (records * VALUE_BYTES)}
+        return await _cpu_during(site, writing, *per_megabyte)
     before = request_counts(bench.counter)
     watching = asyncio.ensure_future(_oldest_point(site, writing))
-    cpu = await _cpu_during(site, watching)
+    cpu = await _cpu_during(site, watching, *per_megabyte)
     writes, reads = (now - then for now, then in zip(request_counts(bench.counter), before, strict=True))
-    return {
-        "CPU per MB, ms": cpu * 1e9 / (records * VALUE_BYTES),
+    return cpu | {
         "oldest point, s": watching.result(),
         "writes and listings per minute": writes * 60 / seconds,
         "reads per minute": reads * 60 / seconds,
@@ -139,7 +148,7 @@ async def _costs(run: Run) -> None:
                 await site.run(f"tier enable {URL}", **site.credentials)
                 await site.run("tier flush")
             await asyncio.to_thread(meter.wait_idle)
-            run.record("Idle", {"cores": await _cpu_during(site, asyncio.sleep(seconds)) / seconds}, side)
+            run.record("Idle", await _cpu_during(site, asyncio.sleep(seconds), "cores", 1 / seconds), side)
             run.record("Steady load", await _measure_load(bench, site, seconds, has_bucket=has_bucket), side)
 
         async with bookkeeper.connect(profile=site.profile) as client:  # so that each minute does an hour's moves
@@ -195,13 +204,9 @@ async def _pauses(run: Run) -> None:
             run.record("A cut", await _appends_around_a_cut(site, bookie), "one bookie frozen")
 
 
-def _command_of(pid: int) -> bytes:
-    return Path(f"/proc/{pid}/cmdline").read_bytes()
-
-
-async def _takeovers(run: Run) -> None:
+async def _takeovers(run: Run, partitions: int) -> None:
     """The targets are two minutes, and a fifth more with ten times the bytes. Each partition must accept a record."""
-    bench = Bench(run)
+    bench = Bench(run, partitions)
     records = run.scaled(100_000, 100)
     async with bench.site() as site:
         await site.found()
@@ -216,7 +221,7 @@ async def _takeovers(run: Run) -> None:
             await site.run("profile create shop --kafka --replace")
             await bench.produce(site, bench.partitions)
             figures = {"rolled forward, s": rolled_forward, "all partitions written, s": time.monotonic() - began}
-            run.record("Takeover", figures, f"{megabytes:,.0f} MB")
+            run.record(f"Takeover of {bench.partitions:,} partitions", figures, f"{megabytes:,.0f} MB")
             if further:
                 await site.run("metadata resume-gc")
                 megabytes += await bench.produce(site, further)
@@ -226,5 +231,6 @@ async def _takeovers(run: Run) -> None:
 PARTS = {
     "costs": lambda run: asyncio.run(_costs(run)),
     "pauses": lambda run: asyncio.run(_pauses(run)),
-    "takeovers": lambda run: asyncio.run(_takeovers(run)),
+    "takeovers of small partitions": lambda run: asyncio.run(_takeovers(run, PARTITIONS)),
+    "takeovers of large partitions": lambda run: asyncio.run(_takeovers(run, PARTITIONS // 10)),
 }

@@ -16,7 +16,8 @@ from ...metadata.ledger_metadata import LedgerMetadata
 READS_PER_ROUND = 2000
 """With rounds of 5 s, the metadata store gets at most 400 reads per second from a bookie."""
 WAITING_DIVISOR = 4
-"""A ledger without an upload is read again after this part of the time for which it has been known."""
+"""A closed ledger without an upload is read again after this part of the time for which it has been known. An open
+one is read after all of that time, because most stay open for hours."""
 WAITING_ROUNDS = 60
 """The longest pause between those reads: 5 minutes by default."""
 UPLOADED_ROUNDS = 720
@@ -110,7 +111,9 @@ class EvictionSchedule:
             item.size = local_size(metadata)
         self.cached_bytes += item.size
 
-        pause = min((now - item.known_since) / WAITING_DIVISOR, WAITING_ROUNDS * tuning.round_seconds)
+        is_open = metadata is not None and not metadata.closed
+        pause = (now - item.known_since) / (1 if is_open else WAITING_DIVISOR)
+        pause = min(pause, WAITING_ROUNDS * tuning.round_seconds)
         is_only_fence = metadata is not None and metadata.closed and not has_entries
         if item.due_ms is not None or (is_only_fence and pause >= WAITING_ROUNDS * tuning.round_seconds):
             pause = UPLOADED_ROUNDS * tuning.round_seconds
