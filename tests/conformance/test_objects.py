@@ -174,7 +174,7 @@ async def test_a_listing_is_ordered_and_stays_within_its_prefix(url, opened, mon
 
 async def test_a_missing_directory_is_not_an_empty_store(tmp_path, opened):
     (message,) = await failures(opened((tmp_path / "unmounted").as_uri()))
-    assert "does not exist; create or mount it" in message
+    assert "does not exist; check the URL, or mount or create it" in message
     assert not (tmp_path / "unmounted").exists()
 
 

@@ -1,10 +1,12 @@
 """A local cluster is destroyed, and another starts from its bucket."""
 
 import os
+from functools import partial
 
 import pytest
 
 import bookkeeper
+from tests.chaos.process import until
 from tests.support.cli import command
 from tests.support.commands import run_command
 from tests.support.monitored import ONE_COPY
@@ -20,6 +22,11 @@ async def refusal(directory, *options):
     return " ".join(err.decode().split())
 
 
+async def has_rolled_forward(uri):
+    code, _, _ = await run_command(["metadata", "roll-forward", "--uri", uri], os.environ)
+    return code == 0
+
+
 async def test_the_demo_tears_no_transaction():
     code, out, err = await run_command(["demo-site"], os.environ)
     assert code == 0, out + err
@@ -33,7 +40,10 @@ async def test_a_drill_stays_a_drill_and_a_recovered_site_restarts_with_its_own_
         async with bookkeeper.connect(uri) as client, client.create_ledger(**ONE_COPY) as earlier:
             await earlier.append(b"open at the cut")
             await command("tier", "flush", "--uri", uri)
-        async with localbookie(tmp_path / "drill", "--from-bucket", url, "--drill") as printed:
+        async with localbookie(tmp_path / "drill", "--from-bucket", url, "--drill", "--broker") as printed:
+            assert not printed["bootstrap.servers"].endswith(":9092")
+            async with bookkeeper.connect_admin(printed["metadataServiceUri"]) as admin:
+                assert "metadata-restored" not in {each.name for each in (await admin.diagnose()).findings}
             assert await read(printed["metadataServiceUri"], earlier.id) == [b"open at the cut"]
     for used in "old", "drill":
         assert "has another cluster already" in await refusal(tmp_path / used, "--from-bucket", url)
@@ -52,7 +62,7 @@ async def test_a_drill_stays_a_drill_and_a_recovered_site_restarts_with_its_own_
     (tmp_path / "own").mkdir()
     await command("metadata", "restore", tmp_path / "files/site.backup", "--uri", own_store)
     async with localbookie(tmp_path / "own"):
-        await command("metadata", "roll-forward", "--uri", own_store)
+        await until(partial(has_rolled_forward, own_store), "the site to roll forward", interval=0.5)
         await command("tier", "flush", "--uri", own_store)
         assert await read(own_store, later.id) == [b"at the new site"]
 

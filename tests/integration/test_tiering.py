@@ -42,7 +42,8 @@ async def localbookie(directory, *options):
     process = await asyncio.create_subprocess_exec(*words, stdout=subprocess.PIPE)
     try:
         printed = {}
-        while ("metadataServiceUri" if {"--bucket", "--from-bucket"}.isdisjoint(options) else "bucket") not in printed:
+        last = "metadataServiceUri" if {"--bucket", "--from-bucket"}.isdisjoint(options) else "bucket"
+        while ("bootstrap.servers" if "--broker" in options else last) not in printed:
             line = await process.stdout.readline()
             assert line, "localbookie has exited"
             key, _, value = line.decode().strip().partition("=")

@@ -17,12 +17,12 @@ SHOWN_IDS = 20
 SITE_STEPS = (
     "next: make sure that the earlier site is off, and give the clients this site's address and new profiles",
     "next: restart transactional producers, and lower any offset that is stored elsewhere to those above",
-    "next: run `bookkeeper metadata resume-gc`, which resumes retention and ends this report",
+    "next: `bookkeeper metadata resume-gc` is the last step, which resumes retention and ends this report",
     "docs/recover/site.md has the steps for Spark, table jobs and saved positions",
 )
 DRILL_STEPS = (
-    "next: read what you want to check, and then destroy this drill. It only reads the bucket, whose owner can delete "
-    "the objects of this point after a day",
+    "next: read what you want to check, and then destroy this drill. What is written here never reaches the bucket, "
+    "whose owner can delete the objects of this point after a day",
 )
 
 

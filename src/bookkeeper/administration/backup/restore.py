@@ -38,6 +38,9 @@ from ..progress import Progress, ProgressCallback, ignore
 from .files import BackupInfo, read_header, read_lines
 from .namespaces import belongs_to, read_namespace, rebound, select_namespaces, shows_transactions, write_namespace
 
+LOADED_BACKUP = "`bookkeeper metadata restore` or `cluster recover` loaded a backup"
+NEW_SITE = "this site was started from a bucket"
+
 
 async def check_target(driver: MetadataDriver, uri: str, backup: BackupInfo) -> tuple[str | None, tuple[str, ...]]:
     """Return the target store's instance id, and the backup's namespaces that it already has.
@@ -109,7 +112,7 @@ async def restore(
     records = RestoreRecords(driver, header.instance_id)
     begun = await records.roll_forward_state() if found == placeholder and roll_forward else None
     if begun is None or begun.value.displaced is not None:  # the latter is left from an earlier restore
-        hold = await _suspend_gc(runtime, records)
+        hold = await _suspend_gc(runtime, records, NEW_SITE if recovery else LOADED_BACKUP)
         if roll_forward:
             restored = await _restored_lines(driver, uri, file, backup)
             await _prepare_roll_forward(runtime, records, hold, uri, restored, needs_review=recovery is not None)
@@ -139,9 +142,9 @@ async def restore(
     return kept
 
 
-async def _suspend_gc(runtime: Runtime, records: RestoreRecords) -> Hold:
+async def _suspend_gc(runtime: Runtime, records: RestoreRecords, reason: str) -> Hold:
     """Store a new hold, so that all bookies report again."""
-    hold = Hold("`bookkeeper metadata restore` or `cluster recover` loaded a backup", runtime.wall_ms())
+    hold = Hold(reason, runtime.wall_ms())
     if earlier := await records.hold_or_suspicion():
         hold = Hold(hold.reason, max(hold.time_ms, earlier.value.time_ms + 1))
         await records.resume_gc(earlier.version)

@@ -116,7 +116,8 @@ async def _require_own_or_empty(tier: TierContext, config: TierConfig) -> Stored
     if stored is not None or has_objects:
         raise UnsafeOperationError(
             f"{tier.bucket.url} has the objects of another cluster, or of an earlier state of this one, "
-            "which this cluster would delete; choose another prefix"
+            "which this cluster would delete; choose another prefix, or recover that cluster in an empty "
+            "directory or on new machines with --from-bucket"
         )
     return None
 

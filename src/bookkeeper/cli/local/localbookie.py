@@ -19,6 +19,7 @@ from ...metadata.stores.etcd.local_server import LocalEtcd
 from ...processes import tls as local_tls
 from ...processes.cluster import LocalCluster
 from ...processes.spark_cluster import LocalSpark
+from ...runtime.ports import free_port
 from ...spark.launch import require_java, require_packages
 from ...version import install_hint
 from ..logs import log_warnings
@@ -63,7 +64,10 @@ def localbookie(
         bool, typer.Option("--broker", help="Also serve /streams to Kafka clients, and print bootstrap.servers.")
     ] = False,
     broker_port: Annotated[
-        int | None, typer.Option(min=0, max=65535, help="The broker's port. Implies --broker. Default: 9092 if free.")
+        int | None,
+        typer.Option(
+            min=0, max=65535, help="The broker's port. Implies --broker. Default: 9092 if free, but not in a drill."
+        ),
     ] = None,
     bucket: Annotated[
         str | None,
@@ -94,6 +98,8 @@ def localbookie(
             if spark:
                 require_packages()
                 require_java()
+            if broker and broker_port is None and request is not None and request.is_drill:
+                broker_port = free_port()  # clients with the default address must not write to a drill
             services = [_broker(broker_port)] if broker or broker_port is not None else []
             if bucket is not None:
                 services.insert(0, _bucket(bucket))

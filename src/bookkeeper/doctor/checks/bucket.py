@@ -160,7 +160,7 @@ def stale_point(snapshot: Snapshot) -> Finding | None:
     )
     if age is None:
         what = f"this cluster has published no recovery point in {tier.url} yet"
-        return Finding("bucket-no-recovery-point", Severity.NOTE, what, advice)
+        return Finding("bucket-no-recovery-point", Severity.NOTE, what, f"wait a minute. If this stays, {advice}")
     if age <= STALE_POINT_SECONDS:
         return None
     what = f"the recovery point is {duration(age)} old, so the loss of this site would lose all that is newer"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from ...client.placement.machines import mostly_absent
 from ...metadata.cluster_state.restores import BUCKET_REMEDY, UNREPORTED_REMEDY, HoldStatus
+from ...metadata.cluster_state.tier_config import Ownership
 from ..findings import Finding, Severity
 from ..snapshot import EXAMPLES, LedgerTally, Snapshot
 from ..wording import LIST_LOSSES, counted, duration, restart_advice, some_ledgers
@@ -38,6 +39,8 @@ def metadata_restored(snapshot: Snapshot) -> Finding | None:
             "let autorecovery verify these ledgers. One that stays may have entries past its end: save them (see "
             "docs/reference/restore.md), then run `bookkeeper metadata resume-gc --force`"
         )
+    elif snapshot.tier is not None and snapshot.tier.ownership == Ownership.DRILL:
+        return None  # a drill is destroyed, and need not delete anything before that
     elif status.rolling and status.rolling.needs_review:
         advice = (
             "review `bookkeeper metadata roll-forward`, repeat any changes that it reports as missing, then "

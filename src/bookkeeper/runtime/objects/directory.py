@@ -61,7 +61,9 @@ class DirectoryObjects(ObjectStore):
     async def _run(self, call: Callable[..., T], *args: Any) -> T:
         def in_root() -> T:
             if not self._root.is_dir():
-                raise BucketUnavailable(f"the directory {self._root} does not exist; create or mount it")
+                raise BucketUnavailable(
+                    f"the directory {self._root} does not exist; check the URL, or mount or create it"
+                )
             return call(*args)
 
         try:

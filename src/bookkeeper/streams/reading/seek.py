@@ -175,7 +175,7 @@ async def _resolve(
         if start > after(segments):
             log.warning(
                 "position %d/%d/%d is beyond the end of the stream: records appended before it will not be read; "
-                "check that the position belongs to this stream",
+                "check that the position belongs to this stream, and is not older than a restore or recovery",
                 *start,
             )
         if start.segment and not options.skip_truncated and (options.until is None or start < options.until):
