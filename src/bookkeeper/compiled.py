@@ -36,6 +36,7 @@ SOURCES = (
     "broker/memory.py",
     "broker/network/received.py",
     "broker/partitions/outages.py",
+    "client/adds/gate.py",
     "client/adds/sender.py",
     "client/wire/add_channel.py",
     "client/wire/send_queue.py",

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sized
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, final
 
 from ...config import ClientConfiguration
 from ...errors import BKError
@@ -59,6 +59,7 @@ class Watched(Protocol):
     """The number of appends blocked by backpressure. An append counts until its task runs again."""
 
 
+@final
 class AppendGate:
     """Admits one writer's appends within its limits."""
 
