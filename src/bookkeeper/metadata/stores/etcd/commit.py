@@ -124,15 +124,17 @@ def cover(spans: Iterable[Span], count: int) -> list[Span]:
     if len(ordered) <= count:
         return ordered
 
-    def shared_prefix(index: int) -> int:
-        left, right = ordered[index - 1][0], ordered[index][0]
-        return next((at for at, (a, b) in enumerate(zip(left, right, strict=False)) if a != b), len(left))
+    def shared_prefix(left: bytes, right: bytes) -> int:
+        length = min(len(left), len(right))
+        differing_bits = int.from_bytes(left[:length]) ^ int.from_bytes(right[:length])
+        return length - (differing_bits.bit_length() + 7) // 8
 
     def rank(index: int) -> tuple[bool, int]:
         # Separate directories first, from the top down: a range across them could include unrelated, busy streams.
-        shared, keys = shared_prefix(index), (ordered[index - 1][0], ordered[index][0])
-        are_siblings = not any(b"/" in key.rstrip(b"/\0")[shared:] for key in keys)
-        return are_siblings, keys[0].count(b"/", 0, shared)
+        left, right = ordered[index - 1][0], ordered[index][0]
+        shared = shared_prefix(left, right)
+        are_siblings = b"/" not in left.rstrip(b"/\0")[shared:] + right.rstrip(b"/\0")[shared:]
+        return are_siblings, left.count(b"/", 0, shared)
 
     splits = sorted(sorted(range(1, len(ordered)), key=rank)[: count - 1])
     return [

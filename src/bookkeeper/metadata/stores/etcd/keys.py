@@ -28,6 +28,8 @@ _PREFIXES = {
     Table.CLUSTER: "",
     Table.TREE: "tree/",
 }
+_TREE = Table.TREE
+"""Looking a member up in its enumeration takes longer than encoding a key."""
 _BY_LEDGER = (Table.LEDGERS, Table.MARKS, Table.LOCKS)
 _RENAMED = {INSTANCE_ID: "instanceid", LAYOUT: "layout"}
 _MARKERS = ("cookies", "bookies", "bookies/writable", "bookies/readonly", "ledgers", "buckets", "underreplication")
@@ -47,6 +49,7 @@ class Keys:
     def __init__(self, scope: str) -> None:
         self.scope = scope.encode()
         self._prefixes = {table: self.below(prefix) for table, prefix in _PREFIXES.items()}
+        self._tree_prefix = self._prefixes[Table.TREE]
         self.instance_id = self.encode(Table.CLUSTER, INSTANCE_ID)
         self.markers = (self.scope, *map(self.below, _MARKERS))
         """The empty keys that Java expects in an initialised cluster."""
@@ -55,6 +58,8 @@ class Keys:
         return b"%s/%s" % (self.scope, name.encode())
 
     def encode(self, table: Table, key: str) -> bytes:
+        if table is _TREE:
+            return self._tree_prefix + key.encode()
         if table in _BY_LEDGER:
             return b"%s%04x-%012x" % (self._prefixes[table], *divmod(int(key), 1 << 48))
         return self._prefixes[table] + (_RENAMED.get(key, key) if table is Table.CLUSTER else key).encode()
@@ -101,7 +106,7 @@ class Keys:
         return [single(stored)]
 
     def in_tree(self, stored: bytes) -> bool:
-        return stored.startswith(self._prefixes[Table.TREE])
+        return stored.startswith(self._tree_prefix)
 
     def is_counter(self, stored: bytes) -> bool:
         """Return whether an etcd key counts a tree record's children. No caller sees such a key's version."""

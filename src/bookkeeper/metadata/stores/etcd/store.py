@@ -217,9 +217,12 @@ class EtcdStore(RecordStore):
         """Run a batch of transactions on one snapshot and commit it. Returns those deferred to the next batch."""
         await self._settle()
         snapshot = Snapshot(self._table_revisions, quorum=any(call.needs_quorum for call in batch))
-        for call in batch:  # a dry run, to learn what to read first
+        for earlier, call in enumerate(batch):  # a dry run, to learn what to read first
             with suppress(Exception):
                 call.transaction(SnapshotTransaction(self.layout, snapshot, {}))
+            is_too_large = write and len(snapshot.wanted) + len(snapshot.scans) >= MAX_OPERATIONS
+            if is_too_large and earlier:  # the commit has no room for this call, so its reads would be wasted
+                return [*await self._run_batch(batch[:earlier], write), *batch[earlier:]]
         planned = None
         while planned is None:
             await self._load(snapshot)

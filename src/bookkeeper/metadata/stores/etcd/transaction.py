@@ -8,16 +8,19 @@ from __future__ import annotations
 
 import sys
 from bisect import bisect_left, insort
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from ...api import Version
 from ..records.store import END, PERMANENT, SCAN_LIMIT, Record, Table, Transaction
-from .keys import Keys, Span
+from .keys import Keys, Span, prefixed
 
 PREFETCHED_KEYS = 100
 """The number of keys that are prefetched from each range."""
+
+WHOLE_KEYS = 32
+"""The most keys with one prefix that are fetched together, in place of the separate reads of some."""
 
 UNKNOWN_TIME = -1
 """etcd does not record when a key was created."""
@@ -101,9 +104,43 @@ class Snapshot:
         self.earlier_revisions = self.table_revisions.copy()
 
     def scan(self, span: Span, keys_only: bool, count: int) -> Scan:
-        scan = self.scans.setdefault((span, keys_only), Scan())
+        scan = self.scans.get((span, keys_only))
+        if scan is None:
+            scan = self.scans[span, keys_only] = Scan()
         scan.wanted = max(scan.wanted, count)
         return scan
+
+    def take_from(
+        self, wholes: Sequence[Span], keys: Iterable[bytes], spans: Iterable[Span]
+    ) -> tuple[set[bytes], list[Span], list[Scan]]:
+        """Ask for the `wholes`, or once they are loaded, take the keys and ranges within them from those.
+
+        Return the keys and ranges that need their own requests, and the scans of the `wholes`. A whole with too many
+        keys is of no use.
+        """
+        other_keys, other_spans = sorted(keys), sorted(spans)
+        scans = [self.scan(whole, False, WHOLE_KEYS) for whole in wholes]
+        for (start, end), whole in zip(wholes, scans, strict=True):
+            is_too_large = not whole.missing and not whole.complete
+            if is_too_large:
+                continue
+            key_slice = slice(bisect_left(other_keys, start), bisect_left(other_keys, end))
+            span_slice = slice(bisect_left(other_spans, (start,)), bisect_left(other_spans, (end,)))
+            begun = other_spans[span_slice]
+            if whole.complete:
+                self._copy_from(whole, other_keys[key_slice], [span for span in begun if span[1] <= end])
+            del other_keys[key_slice]
+            other_spans[span_slice] = [span for span in begun if span[1] > end]
+        return set(other_keys), other_spans, scans
+
+    def _copy_from(self, whole: Scan, keys: Iterable[bytes], spans: Iterable[Span]) -> None:
+        """Store what separate reads of these keys and ranges would find, given a complete scan that includes them."""
+        values = dict(whole.found)
+        for key in keys:
+            self.values[key] = values.get(key)
+        for start, end in spans:
+            found = [each for each in whole.found if start <= each[0] < end]
+            self.scans[(start, end), True] = Scan(found=found, complete=True)
 
 
 class SnapshotTransaction(Transaction):
@@ -114,6 +151,7 @@ class SnapshotTransaction(Transaction):
         self._layout = layout
         self._snapshot = snapshot
         self._earlier = earlier
+        self._version = PendingVersion(snapshot.revision + 1)
         self._written: list[bytes] = []  # ascending
         self.reads: dict[bytes, Value | None] = {}
         self.scanned: set[Span] = set()
@@ -125,10 +163,16 @@ class SnapshotTransaction(Transaction):
         if self._snapshot.revision:
             check(self)
 
-    def prefetch(self, table: Table, keys: Iterable[str], ranges: Iterable[tuple[str, str]] = ()) -> None:
-        snapshot = self._snapshot
-        missing = {self._layout.encode(table, key) for key in keys}.difference(snapshot.values)
-        scans = [snapshot.scan(self._layout.span(table, *bounds), True, PREFETCHED_KEYS) for bounds in ranges]
+    def prefetch(
+        self, table: Table, keys: Iterable[str], ranges: Iterable[tuple[str, str]] = (), prefixes: Iterable[str] = ()
+    ) -> None:
+        snapshot, layout = self._snapshot, self._layout
+        missing = {layout.encode(table, key) for key in keys}.difference(snapshot.values)
+        spans = [layout.span(table, *bounds) for bounds in ranges]
+        scans = []
+        if wholes := sorted(prefixed(layout.encode(table, prefix)) for prefix in prefixes):
+            missing, spans, scans = snapshot.take_from(wholes, missing, spans)
+        scans += [snapshot.scan(span, True, PREFETCHED_KEYS) for span in spans]
         snapshot.wanted |= missing
         if missing or any(scan.missing for scan in scans):
             raise NotLoaded
@@ -152,7 +196,7 @@ class SnapshotTransaction(Transaction):
         return any(start <= key < end for start, end in self.cleared)
 
     def put(self, table: Table, key: str, data: bytes, *, session: int = PERMANENT) -> Version:
-        stored, version = self._layout.encode(table, key), PendingVersion(self._snapshot.revision + 1)
+        stored, version = self._layout.encode(table, key), self._version
         self._write(stored, Value(data, version, session))
         if stored == self._layout.instance_id:
             for marker in self._layout.markers:
@@ -165,7 +209,8 @@ class SnapshotTransaction(Transaction):
             self._write(stored, None)
 
     def _write(self, key: bytes, value: Value | None) -> None:
-        assert value is None or not self._is_cleared(key), "etcd cannot delete and put a key in one request"
+        if self.cleared:
+            assert value is None or not self._is_cleared(key), "etcd cannot delete and put a key in one request"
         if key not in self.writes:
             insort(self._written, key)
         self.writes[key] = value

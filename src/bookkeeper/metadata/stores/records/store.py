@@ -11,9 +11,8 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
 from enum import StrEnum
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from ....errors import ConfigurationError, ServiceUnavailable
 from ...api import Version
@@ -65,8 +64,7 @@ Changes = Sequence[Change] | None
 """The changed records, or None if any may have changed."""
 
 
-@dataclass(frozen=True, slots=True)
-class Record:
+class Record(NamedTuple):
     """A record's key, data and version, as read from a record store."""
 
     key: str
@@ -116,8 +114,14 @@ class Transaction(ABC):
         """List keys without making the commit depend on them, so the list may be outdated by then."""
         return self.keys(table, after=after, limit=limit)
 
-    def prefetch(self, table: Table, keys: Iterable[str], ranges: Iterable[tuple[str, str]] = ()) -> None:  # noqa: B027
-        """Announce reads, so that a remote store can fetch them in one request. Each range is `(after, before)`."""
+    def prefetch(  # noqa: B027
+        self, table: Table, keys: Iterable[str], ranges: Iterable[tuple[str, str]] = (), prefixes: Iterable[str] = ()
+    ) -> None:
+        """Announce reads, so that a remote store can fetch them in one request. Each range is `(after, before)`.
+
+        Each of the `prefixes` is shared by many of these reads and by few other records. Fetching all records with such
+        a prefix is cheaper than those reads.
+        """
 
     def require(self, check: Callable[[Transaction], None]) -> None:
         """Run a check of the instance id. A remote store fetches the id with the transaction's first read."""

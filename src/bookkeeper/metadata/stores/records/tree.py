@@ -10,6 +10,7 @@ an expired session. ZooKeeper's count of changes is then twice the creations, mi
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import aclosing
 from functools import partial
@@ -45,8 +46,14 @@ READ_AT_ONCE = 1_000
 LONG_LISTING = 100
 """`read_batch` omits listings with this many names, for which etcd needs further requests."""
 
+MANY_LISTINGS = 4
+"""If `read_batch` lists a directory and so many of its children, it fetches the two levels below it whole."""
+
 ROOT_ID = 1
 """The `Listing.parent_id` of `/`, which is not a record."""
+
+_TREE = Table.TREE
+"""Spares each of a large transaction's records several look-ups in the enumeration."""
 
 ABSENT = -1
 """Stands for the version of a record that does not exist."""
@@ -186,7 +193,7 @@ class RecordEphemeral(EphemeralRecord):
 
 
 def _get(path: str, tx: Transaction) -> Node | None:
-    return _node(tx.get(Table.TREE, record_key(path)))
+    return _node(tx.get(_TREE, record_key(path)))
 
 
 def _node(record: Record | None) -> Node | None:
@@ -194,23 +201,41 @@ def _node(record: Record | None) -> Node | None:
 
 
 def _get_many(paths: Sequence[str], tx: Transaction) -> list[Node | None]:
-    tx.prefetch(Table.TREE, map(record_key, paths))
+    tx.prefetch(_TREE, map(record_key, paths))
     return [_get(path, tx) for path in paths]
 
 
 def _read_batch(paths: Sequence[str], directories: Sequence[str], tx: Transaction) -> ReadBatch:
     keys = [*map(record_key, (*paths, *directories)), *map(counter_key, directories)]
-    tx.prefetch(Table.TREE, keys, map(_child_range, directories))
-    short = [path for path in directories if len(_keys_below(tx, path, LONG_LISTING)) < LONG_LISTING]
-    return ReadBatch({path: _get(path, tx) for path in paths}, {path: _children(path, tx) for path in short})
+    tx.prefetch(_TREE, keys, map(_child_range, directories), _listed_levels(directories))
+    below = {path: _keys_below(tx, path, LONG_LISTING) for path in directories}
+    listings = {path: _listing(path, found, tx) for path, found in below.items() if len(found) < LONG_LISTING}
+    return ReadBatch({path: _get(path, tx) for path in paths}, listings)
+
+
+def _listed_levels(directories: Sequence[str]) -> Iterator[str]:
+    """Yield the key prefixes of the two levels below each directory that is listed together with many children."""
+    listed_children = Counter(map(parent_of, directories))
+    for path in directories:
+        if path != "/" and listed_children[path] >= MANY_LISTINGS:
+            yield from (_level_prefix(path, 1), _level_prefix(path, 2))
+
+
+def _level_prefix(path: str, levels: int) -> str:
+    """Return the prefix of the keys of all records so many levels below one, and of their parents' counters."""
+    return f"{path.count('/') + levels:02d}{path}/"
 
 
 def _children(path: str, tx: Transaction) -> Listing | None:
-    tx.prefetch(Table.TREE, (record_key(path), counter_key(path)), (_child_range(path),))
-    if path != "/" and tx.get(Table.TREE, record_key(path)) is None:
+    tx.prefetch(_TREE, (record_key(path), counter_key(path)), (_child_range(path),))
+    return _listing(path, _keys_below(tx, path, None), tx)
+
+
+def _listing(path: str, child_keys: Sequence[str], tx: Transaction) -> Listing | None:
+    if path != "/" and tx.get(_TREE, record_key(path)) is None:
         return None
     start = len(counter_key(path))
-    names = tuple([key[start:] for key in _keys_below(tx, path, None)])
+    names = tuple([key[start:] for key in child_keys])
     created, parent_id = _counter(tx, path)
     return Listing(names, 2 * created - len(names), parent_id)
 
@@ -222,12 +247,12 @@ def _child_range(path: str) -> tuple[str, str]:
 
 def _keys_below(tx: Transaction, path: str, limit: int | None) -> list[str]:
     after, before = _child_range(path)
-    return tx.keys(Table.TREE, after=after, before=before, limit=limit)
+    return tx.keys(_TREE, after=after, before=before, limit=limit)
 
 
 def _counter(tx: Transaction, path: str) -> tuple[int, int]:
     """Return how many children a record has ever had, and its `Listing.parent_id`."""
-    counter = tx.get(Table.TREE, counter_key(path))
+    counter = tx.get(_TREE, counter_key(path))
     if counter is None:
         return 0, 0
     created, parent_id = counter.data.split()
@@ -238,9 +263,9 @@ def _count(tx: Transaction, path: str, more: int, *, is_new: bool = False) -> in
     """Add to a record's child counter, and return the previous count. A new record has no counter yet."""
     created, parent_id = (0, 0) if is_new else _counter(tx, path)
     if not created:
-        record = tx.get(Table.TREE, record_key(path))
+        record = tx.get(_TREE, record_key(path))
         parent_id = ROOT_ID if record is None else record.version
-    tx.put(Table.TREE, counter_key(path), b"%d %d" % (created + more, parent_id))
+    tx.put(_TREE, counter_key(path), b"%d %d" % (created + more, parent_id))
     return created
 
 
@@ -260,29 +285,42 @@ def _keys_read(operations: Sequence[Operation]) -> Iterator[str]:
             yield counter_key(path)
 
 
+def _deleted_levels(deleted: Sequence[str]) -> set[str]:
+    """Return the key prefixes of all levels of each subtree that is deleted, and of the empty level below it."""
+    tops: dict[str, str] = {}
+    prefixes = set()
+    for path in reversed(deleted):  # a parent is deleted after its children
+        top = tops[path] = tops.get(parent_of(path), path)
+        if top != path:
+            levels = path.count("/") - top.count("/")
+            prefixes.update((_level_prefix(top, levels), _level_prefix(top, levels + 1)))
+    return prefixes
+
+
 def _apply(operations: Sequence[Operation], tx: Transaction) -> Written:
-    emptied = (_child_range(operation.path) for operation in operations if isinstance(operation, Delete))
-    tx.prefetch(Table.TREE, _keys_read(operations), emptied)
+    deleted = [operation.path for operation in operations if isinstance(operation, Delete)]
+    tx.prefetch(_TREE, _keys_read(operations), map(_child_range, deleted), _deleted_levels(deleted))
     written: dict[str, Version] = {}
     created: dict[str, int] = {}
     new: set[str] = set()
     for operation in operations:
         path, key = operation.path, record_key(operation.path)
         if isinstance(operation, Create):
-            if path in new or parent_of(path) not in new:
+            parent = parent_of(path)
+            if path in new or parent not in new:
                 _check_free(tx, path)
-            written[path] = tx.put(Table.TREE, key, operation.data)
-            created[parent_of(path)] = created.get(parent_of(path), 0) + 1
+            written[path] = tx.put(_TREE, key, operation.data)
+            created[parent] = created.get(parent, 0) + 1
             new.add(path)
             continue
         record = _expect(tx, operation)
         if isinstance(operation, Write):
-            written[path] = tx.put(Table.TREE, key, operation.data, session=record.session)
+            written[path] = tx.put(_TREE, key, operation.data, session=record.session)
         elif isinstance(operation, Delete):
             if _keys_below(tx, path, 1):
                 raise RecordNotEmpty(f"record {path} has children", path)
-            tx.delete(Table.TREE, key)
-            tx.delete(Table.TREE, counter_key(path))
+            tx.delete(_TREE, key)
+            tx.delete(_TREE, counter_key(path))
             written.pop(path, None)
             created.pop(path, None)
             new.discard(path)
@@ -293,9 +331,9 @@ def _apply(operations: Sequence[Operation], tx: Transaction) -> Written:
 
 def _check_free(tx: Transaction, path: str) -> None:
     parent = parent_of(path)
-    if tx.get(Table.TREE, record_key(path)) is not None:
+    if tx.get(_TREE, record_key(path)) is not None:
         raise RecordExists(f"record {path} already exists", path)
-    above = tx.get(Table.TREE, record_key(parent))
+    above = tx.get(_TREE, record_key(parent))
     if parent != "/" and above is None:
         raise NoSuchRecord(f"there is no record {parent}", parent)
     if above is not None and above.session != PERMANENT:
@@ -304,7 +342,7 @@ def _check_free(tx: Transaction, path: str) -> None:
 
 def _expect(tx: Transaction, operation: Write | Delete | Check) -> Record:
     """Return the record that an operation targets. Raises `NoSuchRecord`, or `RecordChanged` for another version."""
-    record = tx.get(Table.TREE, record_key(operation.path))
+    record = tx.get(_TREE, record_key(operation.path))
     if record is None:
         raise NoSuchRecord(f"there is no record {operation.path}", operation.path)
     if operation.expected not in (ANY, record.version):
