@@ -82,9 +82,8 @@ class TreeTransaction:
             nodes.update(zip(others, await self._tree.get_many(others) if others else (), strict=True))
         if omitted := [path for path in directories if path not in listings]:
             listings.update(zip(omitted, await gather_bounded(self._tree.children, omitted, AT_ONCE), strict=True))
-        for path in paths:
-            if self._found.setdefault(path, nodes[path]) is not None:
-                self._present.update(_upwards(path))
+        found = [path for path in paths if self._found.setdefault(path, nodes[path]) is not None]
+        self._present |= _with_ancestors(found)
         for path in directories:
             self._listings.setdefault(path, listing.names if (listing := listings[path]) else ())
 
@@ -107,7 +106,7 @@ class TreeTransaction:
 
     async def peek(self, path: str) -> Node | None:
         """Read a record on whose changes the commit does not depend."""
-        if path not in self._found:
+        if path not in self._found and self._exists(path) is not False:
             await self.prefetch([path])
         return self._found.get(path)
 
@@ -180,10 +179,10 @@ class TreeTransaction:
 
     async def operations(self) -> list[Operation]:
         """Return what a commit would send to the store now."""
-        touched = {each for path in (*self._changes, *self._defaults, *self._checked) for each in _upwards(path)}
+        touched = _with_ancestors((*self._changes, *self._defaults, *self._checked))
         await self.prefetch(sorted(path for path in touched if self._exists(path) is None))
         written = {path: data for path, data in self._changes.items() if data is not None}
-        wanted = {each: b"" for path in (*written, *self._defaults) for each in _upwards(path)}
+        wanted = dict.fromkeys(_with_ancestors((*written, *self._defaults)), b"")
         created = {path: data for path, data in (wanted | self._defaults | written).items() if not self._exists(path)}
         deleted = {path for path, data in self._changes.items() if data is None and self._exists(path)}
         changes: list[Operation] = [
@@ -224,6 +223,15 @@ def _upwards(path: str) -> Iterator[str]:
     while path != "/":
         yield path
         path = parent_of(path)
+
+
+def _with_ancestors(paths: Iterable[str]) -> set[str]:
+    found: set[str] = set()
+    for path in paths:
+        while path != "/" and path not in found:
+            found.add(path)
+            path = parent_of(path)
+    return found
 
 
 async def transact(tree: RecordTree, function: Callable[[TreeTransaction], Awaitable[T]]) -> T:

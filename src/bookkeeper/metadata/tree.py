@@ -121,7 +121,7 @@ class TransactionLimits:
 
     def cost(self, operation: Operation) -> int:
         """Return the bytes that an operation counts towards the limit."""
-        data = operation.data if isinstance(operation, Create | Write) else b""
+        data = operation.data if isinstance(operation, (Create, Write)) else b""
         return self.path_copies * len(operation.path.encode()) + len(data) + self.overhead
 
     def fits(self, operations: Sequence[Operation]) -> bool:
