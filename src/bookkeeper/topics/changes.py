@@ -76,6 +76,16 @@ def partitions_of(topics: Sequence[Topic]) -> list[Partition]:
     return [Partition(topic, number) for topic in topics for number in range(len(topic.leaders))]
 
 
+class _Basis(NamedTuple):
+    """What a partition's settings derive from, apart from the namespace's."""
+
+    topic: Topic
+    own: Mapping[str, Any]
+    first: Mapping[str, Any] | None
+    """The settings of partition 0, if this one is added to a topic."""
+    keyed: bool
+
+
 class _Begun(NamedTuple):
     topics: Sequence[Topic]
     unprepared: Sequence[Partition]
@@ -229,19 +239,22 @@ class TopicChanges:
             for path in (paths.records() if each.is_new else [paths.version])
         )
         default = decode_policy(decode_settings(await tx.peek(self._defaults), self._defaults), self._context.path)
+        previous, settings = None, dict[str, Any]()
         for done, (each, paths) in enumerate(zip(partitions, every, strict=True), 1):
-            await self._prepare_partition(tx, each, paths, default)
+            if (basis := await self._prepare_partition(tx, each, paths)) is not None:
+                if basis != previous:  # a topic's partitions are usually alike
+                    previous, settings = basis, _settings_of(basis, each.stream, default)
+                store_settings(tx, paths.namespace, paths.name, settings)  # even if equal, so a delayed write fails
             if not done % AT_ONCE:
                 await asyncio.sleep(0)
 
-    async def _prepare_partition(
-        self, tx: TreeTransaction, partition: Partition, paths: LogPaths, default: StreamPolicy
-    ) -> None:
+    async def _prepare_partition(self, tx: TreeTransaction, partition: Partition, paths: LogPaths) -> _Basis | None:
+        """Create a new partition's stream. Return what its settings derive from, or None if it has no stream."""
         topic, was_written = partition.topic, True
         if (layout := await tx.get(paths.version)) is not None:
             check_layout(layout.data, paths)
         elif not partition.is_new:
-            return  # it was deleted natively, which must not block the other partitions
+            return None  # it was deleted natively, which must not block the other partitions
         if partition.is_new:
             was_written = await self._create_stream(tx, partition, paths)
         own = await read_settings(tx, paths.namespace, paths.name)
@@ -249,8 +262,7 @@ class TopicChanges:
         if partition.is_new and topic.partitions:
             first_path = self._settings(Partition(topic, 0))
             first = decode_settings(await tx.peek(first_path), first_path) or None
-        settings = _settings_of(partition, own, first, default, keyed=not was_written)
-        store_settings(tx, paths.namespace, paths.name, settings)  # even if equal, so that a delayed write fails
+        return _Basis(topic, own, first, keyed=not was_written)
 
     async def _create_stream(self, tx: TreeTransaction, partition: Partition, paths: LogPaths) -> bool:
         """Create the missing records of a new partition's stream. Return whether it has ever had a segment."""
@@ -285,23 +297,17 @@ def stream_in_use(topic: Topic, stream: str) -> TopicExistsError:
     )
 
 
-def _settings_of(
-    partition: Partition,
-    own: Mapping[str, Any],
-    first: Mapping[str, Any] | None,
-    default: StreamPolicy,
-    *,
-    keyed: bool,
-) -> dict[str, Any]:
-    """Return a partition's settings. `first` are those of partition 0 if this one is added to a topic."""
-    topic, model = partition.topic, first or own
+def _settings_of(basis: _Basis, stream: str, default: StreamPolicy) -> dict[str, Any]:
+    """Return a partition's settings. The name of its `stream` is only for errors."""
+    topic, own, first, keyed = basis
+    model = first or own
     if first is not None and topic.grown:  # its policy was set on the stream, so no configuration records it
         own = encode_policy(decode_policy(first, topic.name), own)
     settings = configured_settings(topic, own, model, default)
     if first is not None:
         settings |= {key: first[key] for key in (SCHEMA, OFFLOADED_FILES) if key in first}
     settings[DESCRIPTION] = describe_topic(topic)
-    policy = decode_policy(settings, partition.stream)
+    policy = decode_policy(settings, stream)
     if topic.name == OFFSETS_TOPIC:
         policy = replace(policy, retention=OFFSETS_RETENTION, codec=Codec.RAW)
     elif keyed:
