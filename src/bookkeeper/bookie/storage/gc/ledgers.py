@@ -211,7 +211,7 @@ class LedgerCollector:
     async def _is_deleted(self, ledger_id: int) -> bool:
         """Whether reading the ledger's metadata reports that the ledger does not exist. False after any other error."""
         try:
-            await self._store.read(ledger_id)
+            await self._store.read(ledger_id, fresh=True)  # ZooKeeper would otherwise read a missing record twice
         except NoSuchLedger:
             return True
         except MetadataError as error:
