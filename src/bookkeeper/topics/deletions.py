@@ -20,14 +20,20 @@ from typing import NamedTuple
 
 from ..errors import BookKeeperError, NoSuchRecord, StreamConflictError, StreamNotFoundError
 from ..metadata.transactions import TreeTransaction, in_halves, transact
-from ..metadata.tree import Node
+from ..metadata.tree import Listing, Node
 from ..runtime.concurrency import AT_ONCE, concurrently, gather_bounded
 from ..runtime.tasks import both
 from ..streams.catalog.deletion import IdleStream, delete_directory_if_empty, delete_idle, find_idle
 from ..streams.catalog.lock_members import BROKER_ROLE, has_role
 from ..streams.catalog.paths import LogPaths
 from ..streams.catalog.records import delete_paths
-from ..streams.catalog.released_ledgers import delete_released, forget_released
+from ..streams.catalog.released_ledgers import (
+    ReleasedLedger,
+    delete_released,
+    forget_released,
+    prepare_releases,
+    released_directory,
+)
 from ..streams.catalog.truncation_mark import create_marks
 from ..streams.formats.label import Action, Decision, StreamLabel
 from ..streams.operations import Streams
@@ -47,6 +53,8 @@ CONCURRENT_CHUNKS, CONCURRENT_LOCKS = 4, 32
 HANDOVER_SECONDS = 5.0
 """How long a chunk waits for brokers to close their writers."""
 
+WATCHED_LOCKS = 6
+
 LOCK_SECONDS = 15.0
 REMEMBERED_RECEIPTS = 1000
 
@@ -58,6 +66,8 @@ class _Left(NamedTuple):
     """What the chunks have not deleted."""
 
     streams: list[Partition]
+    ledgers: list[ReleasedLedger]
+    """Released ledgers, which wait for enough others to share their requests."""
     released_paths: list[str]
     """The records that track released ledgers, which are gone."""
 
@@ -76,6 +86,7 @@ class TopicDeletions:
         for one that is gone already. Without `adopted_too`, omit the adopted ones, whose streams may have changed."""
         await check_deletions(self._context, self._list, wanted)
         await tx.hold(self._list.updating)
+        await tx.prefetch([self._list.path, released_directory(self._context.path)])
         stored, found = await self._list.read_in(tx), dict[str, Topic | None]()
         for name, topic_id in wanted.items():
             if (
@@ -86,15 +97,18 @@ class TopicDeletions:
                 kept = await self._changes.without_used_streams(tx, topic)
                 found[name] = kept and replace(kept, partitions=0, state=State.DELETING)
         await self._list.change_in(tx, stored, found)
+        if found:
+            prepare_releases(tx, self._context.path)
         return found
 
     async def finish(self, topics: Sequence[Topic], report: Report) -> None:
         """Delete topics that are `deleting`, and report each. An error of the metadata store is raised instead."""
-        chunks, left = _chunks(partitions_of(topics)), _Left([], [])
+        chunks, left = _chunks(partitions_of(topics)), _Left([], [], [])
         async with AsyncExitStack() as closing:
             storing = gather_bounded(partial(self._store_receipt, closing), topics, AT_ONCE)
             await both(storing, gather_bounded(self._prepare_chunk, chunks, CONCURRENT_CHUNKS))
             await gather_bounded(partial(in_halves, step=partial(self._delete_chunk, left)), chunks, CONCURRENT_CHUNKS)
+            await self._delete_ledgers(left)
 
         async def finish_under_locks(topic: Topic) -> None:
             try:
@@ -147,21 +161,24 @@ class TopicDeletions:
         await in_halves(chunk, lambda some: self._context.transact(partial(make, some)))
         with suppress(TimeoutError):
             async with asyncio.timeout(HANDOVER_SECONDS):
-                await concurrently(map(self._await_brokers, chunk))
+                await self._await_brokers([self._paths(each).lock for each in chunk])
 
-    async def _await_brokers(self, partition: Partition) -> None:
-        def has_broker(names: Sequence[str]) -> bool:
-            return any(has_role(name, BROKER_ROLE) for name in names)
+    async def _await_brokers(self, locks: Sequence[str]) -> None:
+        """Wait until no broker has one of these locks. A broker releases its locks together, so few are watched."""
+        while locks:
+            listings = await concurrently(map(self._context.tree.children, locks))
+            held = [lock for lock, listing in zip(locks, listings, strict=True) if _has_broker(listing)]
+            await concurrently(map(self._await_release, held[:WATCHED_LOCKS]))
+            locks = held[WATCHED_LOCKS:]
 
-        tree, lock = self._context.tree, self._paths(partition).lock
-        if (listing := await tree.children(lock)) is not None and has_broker(listing.names):
-            async with aclosing(tree.watch_children(lock)) as listings:
-                async for listing in listings:
-                    if listing is None or not has_broker(listing.names):
-                        return
+    async def _await_release(self, lock: str) -> None:
+        async with aclosing(self._context.tree.watch_children(lock)) as listings:
+            async for listing in listings:
+                if not _has_broker(listing):
+                    return
 
     async def _delete_chunk(self, left: _Left, chunk: Sequence[Partition]) -> None:
-        """Delete the idle streams among these, with their ledgers, and note what is left to do."""
+        """Delete the idle streams among these, and note what is left to do."""
         partitions = {self._paths(each): each for each in chunk}
 
         async def delete(tx: TreeTransaction) -> tuple[list[IdleStream], Sequence[LogPaths]]:
@@ -182,11 +199,17 @@ class TopicDeletions:
             if len(chunk) > 1:
                 raise
             own, others = [], [*partitions]
-        released = [ledger for stream in own for ledger in stream.ledgers]
-        left.released_paths.extend(await delete_released(self._context.ledgers, self._context.path, released))
+        left.ledgers.extend(ledger for stream in own for ledger in stream.ledgers)
+        if len(left.ledgers) >= AT_ONCE:
+            await self._delete_ledgers(left)
         if len(own) + len(others) < len(chunk):  # an interrupted attempt may have left the missing streams' ledgers
             await self._context.receipts(StreamPolicy()).delete_released()
         left.streams.extend(partitions[paths] for paths in others)
+
+    async def _delete_ledgers(self, left: _Left) -> None:
+        released = left.ledgers.copy()
+        left.ledgers.clear()
+        left.released_paths.extend(await delete_released(self._context.ledgers, self._context.path, released))
 
     async def _delete_under_lock(self, partition: Partition) -> None:
         with suppress(StreamNotFoundError, NoSuchRecord):
@@ -218,6 +241,10 @@ class TopicDeletions:
         together, apart = released_paths[:AT_ONCE], released_paths[AT_ONCE:]
         await delete_paths(self._context.tree, apart)
         await transact(self._context.tree, remove)
+
+
+def _has_broker(lock: Listing | None) -> bool:
+    return lock is not None and any(has_role(name, BROKER_ROLE) for name in lock.names)
 
 
 def _data(node: Node | None) -> bytes:

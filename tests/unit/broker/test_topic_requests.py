@@ -5,10 +5,13 @@ import asyncio
 import pytest
 
 from bookkeeper.broker.errors import Code
-from bookkeeper.errors import BookKeeperError
+from bookkeeper.errors import BookKeeperError, RecordRefused
+from bookkeeper.metadata.transactions import TreeTransaction
 from bookkeeper.metadata.tree import TransactionLimits
 from bookkeeper.streams.catalog.receipts import RECEIPT_KEY
+from bookkeeper.streams.catalog.released_ledgers import released_directory
 from bookkeeper.topics import changes, deletions, topic_list
+from bookkeeper.topics.partition_writer import PartitionWriter
 
 from .rig import simulated
 from .test_restored_transactions import back_up, lose_store
@@ -157,3 +160,41 @@ async def test_a_repeated_topic_gets_one_result_and_the_others_are_served(k):
     assert [each["error_code"] for each in grown["results"]] == [Code.INVALID_REQUEST, Code.NONE]
     assert await delete(k, "a", "a", "b") == [Code.INVALID_REQUEST, Code.NONE]
     assert await streams(k) == ["a/0"]
+
+
+@simulated()
+async def test_the_chunks_of_a_deletion_do_not_refuse_each_other_and_leave_no_ledger(k, monkeypatch):
+    async def commit(tx, original=TreeTransaction.commit):
+        try:
+            await original(tx)
+        except RecordRefused as refusal:
+            refused.append(refusal.path)
+            raise
+
+    names, refused = [f"t{n}" for n in range(3 * deletions.TOPICS_PER_CHUNK)], []
+    await create(k, *names)
+    for name in names:
+        async with k.ns.open_writer(f"{name}/0") as writer:
+            await writer.append(b"a")
+    monkeypatch.setattr(TreeTransaction, "commit", commit)
+    monkeypatch.setattr(deletions, "AT_ONCE", 10)
+    assert await delete(k, *names) == [Code.NONE] * len(names)
+    assert released_directory(k.ns.path) not in refused
+    assert (await streams(k), await ledgers(k, receipts=False)) == ([], [])
+    assert not (await k.ns.context.tree.children(released_directory(k.ns.path))).names
+
+
+@simulated(brokers=2)
+async def test_a_deletion_waits_for_more_of_the_brokers_locks_than_it_watches(k, monkeypatch):
+    async def abort(writer, original=PartitionWriter.abort):
+        await asyncio.sleep(next(delays))
+        await original(writer)
+
+    size = 3 * deletions.WATCHED_LOCKS
+    delays = (number / 10 for number in range(1, size + 1))
+    await k.create(partitions=size)
+    await asyncio.gather(*(k.send(b"a", partition=index) for index in range(size)))
+    monkeypatch.setattr(PartitionWriter, "abort", abort)
+    monkeypatch.setattr(deletions.TopicDeletions, "_delete_under_lock", None)
+    assert await delete(k, "t") == [Code.NONE]
+    assert (await streams(k), await ledgers(k, receipts=False)) == ([], [])

@@ -39,6 +39,11 @@ def released_path(namespace: str, ledger_id: int) -> str:
     return f"{released_directory(namespace)}/{ledger_id}"
 
 
+def prepare_releases(tx: TreeTransaction, namespace: str) -> None:
+    """Create the directory of released ledgers. Otherwise concurrent deletions race for it, and all but one repeat."""
+    tx.make(released_directory(namespace))
+
+
 def release(tx: TreeTransaction, namespace: str, ledger: ReleasedLedger) -> None:
     """Create the record that tracks a ledger, in the transaction that removes the last other reference to it."""
     tx.put(released_path(namespace, ledger.ledger_id), ledger.creator_id)
