@@ -169,7 +169,7 @@ class SnapshotTransaction(Transaction):
         snapshot, layout = self._snapshot, self._layout
         missing = {layout.encode(table, key) for key in keys}.difference(snapshot.values)
         spans = [layout.span(table, *bounds) for bounds in ranges]
-        scans = []
+        scans: list[Scan] = []
         if wholes := sorted(prefixed(layout.encode(table, prefix)) for prefix in prefixes):
             missing, spans, scans = snapshot.take_from(wholes, missing, spans)
         scans += [snapshot.scan(span, True, PREFETCHED_KEYS) for span in spans]

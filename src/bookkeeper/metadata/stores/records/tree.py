@@ -288,7 +288,7 @@ def _keys_read(operations: Sequence[Operation]) -> Iterator[str]:
 def _deleted_levels(deleted: Sequence[str]) -> set[str]:
     """Return the key prefixes of all levels of each subtree that is deleted, and of the empty level below it."""
     tops: dict[str, str] = {}
-    prefixes = set()
+    prefixes: set[str] = set()
     for path in reversed(deleted):  # a parent is deleted after its children
         top = tops[path] = tops.get(parent_of(path), path)
         if top != path:
