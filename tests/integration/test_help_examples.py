@@ -397,6 +397,14 @@ async def check_acl_add(sh):
         assert "User:billing" in await sh.run(f"acl list {resource}")
 
 
+async def check_quota_set(sh):
+    await sh.example()
+    await sh.example()
+    listed = await sh.run("quota list")
+    assert re.search(r"billing +producer_byte_rate +10,000,000", listed)
+    assert re.search(r"\* +consumer_byte_rate +5,000,000", listed)
+
+
 async def check_acl_list(sh):
     await sh.run("acl add --principal User:billing --operation Read --topic orders --topic prices")
     assert re.findall("orders|prices", await sh.example()) == ["orders"]
