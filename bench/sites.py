@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import signal
 import statistics
 import sys
@@ -20,6 +21,7 @@ from pathlib import Path
 from confluent_kafka import Producer
 
 import bookkeeper
+from bookkeeper.bookie.tier.pressure import START_SHARE
 from bookkeeper.runtime.ports import free_port
 from tests.support.s3 import s3_server
 from tests.support.secure_site import URL, SecureSite, secure_site
@@ -60,6 +62,12 @@ class Bench:
         async with secure_site(self._root / f"site{next(self._numbers)}", self._endpoint) as site:
             yield site
             await site.destroy()
+
+    def require_space(self) -> None:
+        """Refuse to measure bookies that are short of space, because they roll segments and look for uploads."""
+        usage = shutil.disk_usage(self._root)
+        if usage.free < (1 - START_SHARE) * usage.total:
+            raise RuntimeError(f"over {START_SHARE:.0%} of the disk is unavailable; pass another --directory")
 
     async def add_topic(self, site: SecureSite) -> None:
         await site.run("profile create shop --kafka --write '*'")
@@ -148,6 +156,7 @@ async def _costs(run: Run) -> None:
                 await site.run(f"tier enable {URL}", **site.credentials)
                 await site.run("tier flush")
             await asyncio.to_thread(meter.wait_idle)
+            bench.require_space()
             run.record("Idle", await _cpu_during(site, asyncio.sleep(seconds), "cores", 1 / seconds), side)
             run.record("Steady load", await _measure_load(bench, site, seconds, has_bucket=has_bucket), side)
 
@@ -157,6 +166,7 @@ async def _costs(run: Run) -> None:
         await bench.produce(site, bench.partitions)
         await site.run("tier flush")
         figures = await _measure_load(bench, site, seconds, has_bucket=True)
+        bench.require_space()
         run.record("Steady load", figures, "with a bucket, and all entries moving out of their packs")
 
 

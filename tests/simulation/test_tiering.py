@@ -8,6 +8,7 @@ import pytest
 from bookkeeper.autorecovery.space import Space
 from bookkeeper.autorecovery.tiering import switching, upload
 from bookkeeper.autorecovery.tiering.context import open_tier
+from bookkeeper.autorecovery.tiering.share import QUIET_ROUNDS, Share
 from bookkeeper.bucket import keys
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.errors import BucketUnavailable, ConfigurationError, MetadataError, UnsafeOperationError
@@ -511,5 +512,28 @@ def test_disabling_waits_for_a_bucket_that_is_down_unless_it_is_abandoned():
         await site.run(begin_disabling, abandon=True)
         await site.until_status(lambda status: status.state == "disabled")
         assert await site.run(lambda driver, _: driver.underreplication.info(ledger.id)) is not None
+
+    play(scenario)
+
+
+def test_workers_read_open_ledgers_rarely_while_no_ledger_comes_or_goes(monkeypatch):
+    reads, read = [], Share.read
+
+    def counted(share, ledger_id, **options):
+        reads.append(ledger_id)
+        return read(share, ledger_id, **options)
+
+    monkeypatch.setattr(Share, "read", counted)
+
+    async def scenario(s):
+        site = await Site.enabled(s, replace(TUNING, sweep_seconds=3600))
+        writer = await s.create(await s.connect("w"))
+        await s.append(writer, 3)
+        await asyncio.sleep(30)
+        reads.clear()
+        await asyncio.sleep(60)
+        assert 0 < len(reads) <= 1 + 60 / (QUIET_ROUNDS * TUNING.round_seconds)
+        await close(s, writer)
+        await site.await_eviction([writer])
 
     play(scenario)

@@ -4,7 +4,7 @@ Workers divide the ledger ids by rendezvous hashing, so a worker that comes or g
 workers with different views at worst upload a ledger twice.
 
 A scan reads every ledger's metadata, so it is rare. In between, a worker lists the ids, and reads only its new and its
-open ledgers.
+open ledgers. While no ledger is created or deleted, it reads the open ones at growing intervals.
 """
 
 from __future__ import annotations
@@ -25,6 +25,11 @@ from ...runtime.steps import in_steps
 
 SLOTS = 251
 """The number of groups of ids that are divided. It is prime, because some stores issue ids with a fixed stride."""
+
+QUIET_DIVISOR = 4
+"""Open ledgers are read again after this part of the time for which the cluster's ledger ids have not changed."""
+QUIET_ROUNDS = 12
+"""The longest pause between those reads: a minute by default."""
 
 
 class Uploaded(NamedTuple):
@@ -68,6 +73,9 @@ class Share:
         self._slots: frozenset[int] = frozenset()
         self._runtime = runtime
         self._ledgers = ledgers
+        self._listing = 0  # a hash of all ids, because a roll may create its ledger in another worker's share
+        self._changed_at = runtime.now()
+        self._read_due = self._changed_at
 
     def with_record(self) -> list[int]:
         """Return the ledgers that have a tier record in any state."""
@@ -85,16 +93,25 @@ class Share:
                         self.note(stored.ledger_id, stored.decode_or_error())
         self._keep_only(seen)
 
-    async def refresh(self) -> None:
+    async def refresh(self, round_seconds: float) -> None:
         """Forget the deleted ledgers, and read those that were not closed when they were last read, or are new."""
         listed: set[int] = set()
+        listing = 0
         async with aclosing(self._ledgers.ranges()) as ranges:
             async for found in ranges:
                 async for part in in_steps(found.ids):
                     listed.update([ledger_id for ledger_id in part if ledger_id % SLOTS in self._slots])
+                    listing = hash((listing, *part))
         self._keep_only(listed)
-        unknown = listed.difference(self.uploaded, self.waiting, self._ineligible)
-        await gather_bounded(self.read, sorted(unknown), AT_ONCE)
+
+        now = self._runtime.now()
+        if listing != self._listing:
+            self._listing = listing
+            self._changed_at = self._read_due = now
+        if now >= self._read_due:
+            unknown = listed.difference(self.uploaded, self.waiting, self._ineligible)
+            await gather_bounded(self.read, sorted(unknown), AT_ONCE)
+            self._read_due = now + min((now - self._changed_at) / QUIET_DIVISOR, QUIET_ROUNDS * round_seconds)
 
     async def read(self, ledger_id: int, *, fresh: bool = False) -> Versioned[LedgerMetadata] | None:
         """Read and note a ledger's metadata. Return None if it is deleted or corrupt."""

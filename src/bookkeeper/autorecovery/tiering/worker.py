@@ -163,7 +163,7 @@ class Worker:
             await self._share.scan(own_slots(self._own, workers))
             self._view = view
         elif config.state is not TierState.DISABLED:
-            await self._share.refresh()
+            await self._share.refresh(config.tuning.round_seconds)
 
     async def _recall(self, config: TierConfig) -> None:
         async def advance(ledger_id: int) -> None:
