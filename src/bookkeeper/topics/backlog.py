@@ -26,7 +26,9 @@ from .records import TopicRecord, converted_batch
 BATCH_RECORDS = 500
 """The records to convert or yield at a time. Many callers want only a page."""
 STEP_BYTES = 256 << 10
-"""What a partition that keeps its reader takes from it at a time."""
+"""The most that a partition which keeps its reader takes from it at a time."""
+FIRST_STEP_BYTES = 1 << 10
+"""The steps double from this size, because the first records may be all that is wanted, and lie in tiny segments."""
 RECORD_OVERHEAD = 200
 WINDOW_DIVISOR = 4
 """A reader that is closed after each read drops what it has read ahead. So it reads ahead this part of its budget."""
@@ -45,6 +47,7 @@ class Backlog:
         """The rank of the last converted record."""
         self._history = history
         self._budget = budget
+        self._step = FIRST_STEP_BYTES
         self._start: StartAt = SequenceId(offsets.start)
         self._end = offsets.end
         self._has_ended = offsets.start >= offsets.end
@@ -58,7 +61,8 @@ class Backlog:
     async def read(self) -> None:
         """Fetch the next records. There are none only at the end of the range."""
         self._reader = self._reader or self._batches()
-        room = STEP_BYTES if self._budget is None else max(self._budget, 1)
+        room = self._step if self._budget is None else max(self._budget, 1)
+        self._step = min(2 * self._step, STEP_BYTES)
         while room > 0 and not self._has_ended:
             batch = await anext(self._reader, None)
             if batch is None:
