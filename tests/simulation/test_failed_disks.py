@@ -7,6 +7,7 @@ import pytest
 
 from bookkeeper.bookie.disk_failures import MAX_RESTARTS
 from bookkeeper.bookie.host.exit_code import ExitCode
+from bookkeeper.bookie.host.mounts import REORDERED_REMEDY
 from bookkeeper.bookie.storage.engines import DB, SORTED
 from bookkeeper.errors import BookKeeperError
 from tests.simulator.faults.data_loss import FAIL_DISK
@@ -198,3 +199,25 @@ def test_seeds():
     reports = [run_seed(seed, Options(failing_disks=True)) for seed in range(scaled(1, 30))]
     assert not {report.seed: report.violation for report in reports if report.violation}, "replay: --failing-disks"
     assert any(FAIL_DISK in report.injected for report in reports)
+
+
+@pytest.mark.parametrize("order_returns", [False, True])
+def test_a_failed_disk_is_substituted_after_the_directories_were_reordered(order_returns):
+    async def scenario(s):
+        writers, cluster = await three_writers(s), s.cluster
+        reordered = {"ledgerDirectories": "/d2,/d1,/d0", "allowStorageExpansion": True}
+        await cluster.stop_bookie("b1")
+        cluster.overrides["b1"] = reordered
+        await s.start("b1")
+        cluster.machine("b1").kill()
+        fail(s, "/d0")
+        if order_returns:  # the labels then look as if two mounts were swapped
+            cluster.overrides["b1"] = {}
+            assert not await cluster.start_bookie("b1")
+            assert REORDERED_REMEDY in cluster.refusals["b1"]
+            cluster.overrides["b1"] = reordered
+        await s.start("b1")
+        assert len((await refilled(s)).health().substitutes) == 1
+        assert [await held(s, writer) for writer in writers] == [[0, 1, 2, 3]] * 3
+
+    play(scenario, settings=SETTINGS | {"ledgerStorageClass": SORTED})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 
+from ..world.cluster import SimulatedCluster
 from .nemesis import Nemesis
 from .outages import BRIEF_SECONDS
 from .plan import Fault, Group, fault
@@ -30,6 +31,14 @@ def swap_directories(nemesis: Nemesis, fault: Fault) -> bool:
     cluster.machine(name).kill()
     nemesis.undo_later(key, 2.0 + fault.duration, correct)
     return True
+
+
+def restore_order(cluster: SimulatedCluster, name: str) -> None:
+    """Do what a bookie asks for if a disk has failed while its directories were listed in the other order. It cannot
+    tell that from swapped mounts."""
+    directories = reversed(cluster.setting(name, "ledgerDirectories").split(","))
+    cluster.overrides[name] = {**cluster.overrides.get(name, {}), "ledgerDirectories": ",".join(directories)}
+    cluster.world.note(name, "gets the earlier order of its directories")
 
 
 @fault("swap mounts", Group.HARDENING, fatal=True)

@@ -6,12 +6,14 @@ import asyncio
 import contextvars
 from collections.abc import Iterable, Sequence
 
+from bookkeeper.bookie.host.mounts import REORDERED_REMEDY
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 
 from ..checkers.durability import check_bookie
 from ..checkers.entry_logs import check_sealed_log
 from ..checkers.history import Violation
 from ..faults.nemesis import Nemesis
+from ..faults.operators import restore_order
 from ..faults.plan import TRIGGERS, draw_plan
 from .simulation import Simulation
 
@@ -77,6 +79,8 @@ class PlannedFaults:
             for name in sorted(waiting, key=lambda name: bool(cluster.machine(name).disk.failed)):
                 if not cluster.is_up(name) and not await cluster.start_bookie(name):
                     cluster.machine(name).kill()
+                    if REORDERED_REMEDY in cluster.refusals.pop(name, ""):
+                        restore_order(cluster, name)
                     if name in self.nemesis.damaged:
                         self._world.sometimes("damaged bookie refuses to start")
             for name in filter(self._has_settled, waiting):

@@ -181,6 +181,8 @@ class SimulatedCluster:
         """Called when a bookie exits without having been asked to."""
         self._stop_requested: dict[str, Incarnation] = {}
         self.exit_codes: dict[str, ExitCode] = {}
+        self.refusals: dict[str, str] = {}
+        """Why each bookie last failed to start."""
         """The exit code with which each bookie last stopped or failed to start."""
         self.skewed: set[str] = set()
         """The hosts whose clocks a fault has changed at some time."""
@@ -290,6 +292,7 @@ class SimulatedCluster:
                 await bookie.start()
             except Exception as error:
                 self.exit_codes[name] = bookie.exit_code_of(error)
+                self.refusals[name] = str(error)
                 self.world.sometimes(f"bookie did not start: {type(error).__name__}")
                 log.info("bookie %s did not start: %s", name, error)
                 if not started.done():

@@ -47,6 +47,8 @@ SAMPLES = 32
 
 _ID = struct.Struct(">q")
 
+REORDERED_REMEDY = "If the directories are only listed in a new order, use the earlier one while a disk has failed. "
+
 
 def check_mounts(runtime: Runtime, config: ServerConfiguration) -> list[str]:
     """Raise `InvalidCookieError` if a disk is mounted at the wrong directory.
@@ -83,17 +85,17 @@ def check_places(files: Files, directories: Directories, roots: Sequence[str]) -
     """Raise `InvalidCookieError` unless each of `roots` is exactly where its label says, on any engine."""
     for root in roots:
         if (label := read_label(files, root)) is not None and label.places != directories.places(root):
-            _refuse(_misplaced(root, directories.places(root), label.places))
+            _refuse(_misplaced(root, directories.places(root), label.places), REORDERED_REMEDY)
 
 
 def _misplaced(root: str, configured: Mapping[str, int], labelled: Mapping[str, int]) -> str:
     return f"{root} is configured as {_role(configured)}, but its {LABEL_FILE} says {_role(labelled)}"
 
 
-def _refuse(problem: str) -> NoReturn:
+def _refuse(problem: str, other_remedy: str = "") -> NoReturn:
     raise InvalidCookieError(
         f"{problem}: have disks changed their mount points? Mount each one at its own directory, by UUID rather than "
-        "by device name. Nothing was changed"
+        f"by device name. {other_remedy}Nothing was changed"
     )
 
 

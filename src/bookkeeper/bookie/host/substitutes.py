@@ -117,7 +117,7 @@ async def resolve(
     substitutes = named_in(stored.value, config)
     before = applied(config, substitutes)
     directories = Directories.of(before)
-    if config.diskFailurePolicy == "continue" and cookie_for(stored.value, before) == stored.value:
+    if config.diskFailurePolicy == "continue" and _names_directories_of(stored.value, before):
         async with aclosing(_overdue(runtime, directories, config.diskFailureTimeoutSec, were_mounted)) as rounds:
             refused = False
             async for failed in rounds:
@@ -135,6 +135,13 @@ async def resolve(
                 refused = not allowed
     finish_switch(files, directories, stored.value)
     return Resolved(substitutes, {})
+
+
+def _names_directories_of(cookie: Cookie, config: ServerConfiguration) -> bool:
+    """Whether a cookie has the configured ledger and index directories. The disks' labels decide on their order."""
+    configured = cookie_for(cookie, config)
+    has_ledger_directories = sorted(configured.ledger_dir_names()) == sorted(cookie.ledger_dir_names())
+    return has_ledger_directories and sorted(configured.index_dir_names()) == sorted(cookie.index_dir_names())
 
 
 async def _overdue(
