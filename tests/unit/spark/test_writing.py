@@ -131,10 +131,10 @@ async def test_a_task_of_an_abandoned_run_fails_at_its_next_rows(namespace: Name
     task = TaskWriter(namespace, BATCH, beat_seconds=0.02)
     await task.begin()
     await task.add([("a", [b"x"])])
-    await namespace.collect_staged(lost_after=-1)
 
     async def wait_for_rows() -> None:
         while True:
+            await namespace.collect_staged(lost_after=-1)  # a heartbeat during the collection keeps the run
             await task.add([])
             await asyncio.sleep(0.01)
 
