@@ -50,6 +50,10 @@ class LockState(Enum):
     RELEASED = "released"
 
 
+_HELD = LockState.HELD
+"""Subscribers check their lock for each record, and Python 3.11 looks up an enum's member slowly."""
+
+
 class LogLock:
     """One client's handle on a stream's write lock or read lock."""
 
@@ -93,7 +97,7 @@ class LogLock:
         """Check the local state: raise `NotOwnerError` if the lock was lost, `LockError` if it is not held."""
         if self._taken is not None:
             raise NotOwnerError(f"another client has taken over: {self._taken}", self._taken.owner)
-        if self.state is not LockState.HELD:
+        if self.state is not _HELD:
             raise LockError(f"the lock {self._directory} is not held: it is {self.state.value}")
 
     async def condition(self) -> list[Operation]:

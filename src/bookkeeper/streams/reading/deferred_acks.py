@@ -22,8 +22,9 @@ class DeferredAcks:
 
     def __init__(self, locks: ReaderLocks) -> None:
         self._locks = locks
-        self._lock = new_lock()  # for the next four
+        self._lock = new_lock()  # for the next five
         self._pending: Record | None = None
+        self._pending_address: tuple[int, ...] = ()
         self._failure: Exception | None = None
         self._is_running = False
         self._is_closed = False
@@ -33,14 +34,16 @@ class DeferredAcks:
     def add(self, record: Record) -> bool:
         """Note a processed record, and return whether the caller must `start` the writes. Raises, once, the failure of
         the last write."""
+        address = address_of(record)
         with self._lock:
             if self._is_closed:
                 raise StreamClosedError("the reader is closed")
             if (failure := self._failure) is not None:
                 self._failure = None
                 raise failure
-            if self._pending is None or address_of(self._pending) < address_of(record):
+            if self._pending is None or self._pending_address < address:
                 self._pending = record
+                self._pending_address = address
             was_running = self._is_running
             self._is_running = True
         return not was_running
