@@ -9,7 +9,6 @@ from bookkeeper.autorecovery import manual
 from bookkeeper.autorecovery.gaps import GapFinder
 from bookkeeper.autorecovery.repair import Repair
 from bookkeeper.bookie.disk_failures import DiskFailures
-from bookkeeper.bookie.host import failures, substitutes
 from bookkeeper.bookie.repair.former_disks import FormerDisk
 from bookkeeper.bookie.repair.refill import Refill
 from bookkeeper.bookie.storage.gc.store_guard import StoreGuard, _Status
@@ -22,7 +21,7 @@ from bookkeeper.streams.stream import Stream
 from bookkeeper.streams.writing.sender import Sender
 from tests.simulator.faults.data_loss import FORMAT
 from tests.simulator.faults.machines import SKEW_MACHINE
-from tests.simulator.faults.outages import BRIEF_OUTAGE, FAIL_JOURNAL, LONG_OUTAGE
+from tests.simulator.faults.outages import FAIL_JOURNAL, LONG_OUTAGE
 
 from .registry import Stage, mutation
 from .searches import Seeds
@@ -117,14 +116,6 @@ def purge_pins_the_stream_late(monkeypatch):
         return await retain(unpinned, policy)
 
     monkeypatch.setattr(Stream, "retain", by_name)
-
-
-@mutation(runs_where(lambda run: BRIEF_OUTAGE in run.kinds and "ledgerDirectories" in run.settings))
-def disks_are_substituted_at_once(monkeypatch):
-    def one_probe(*arguments, retry=False, **options):
-        return failures.find_failed(*arguments, **options)
-
-    monkeypatch.setattr(substitutes, "find_failed", one_probe)
 
 
 @mutation(runs_where(lambda run: LONG_OUTAGE in run.kinds))

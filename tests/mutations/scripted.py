@@ -1,9 +1,11 @@
 """The mutations of spec safety §2.4 that need one exact order of events, each after the scenario that detects it."""
 
 import asyncio
+import errno
 
 import pytest
 
+from bookkeeper.bookie.host import failures, substitutes
 from bookkeeper.bookie.journal.writer import JournalWriter
 from bookkeeper.bookie.storage.gc.ledgers import LedgerCollector
 from bookkeeper.bookie.storage.index.locations import LocationIndex
@@ -15,6 +17,7 @@ from bookkeeper.metadata.stores.records.underreplication import Lock
 from bookkeeper.protocol.messages import ReadRequest
 from bookkeeper.quorum.window import PendingWindow
 from tests.simulation.test_empty_bookie import storage
+from tests.simulation.test_outages import TWO_DISKS, writable, written
 from tests.simulator.checkers.history import Violation
 from tests.simulator.world.network import SimulatedTransport
 from tests.support.storage import KEY, entry
@@ -245,3 +248,24 @@ def journal_ids_follow_a_clock_that_steps_back(monkeypatch):
         return create(self, self._runtime.wall_ms(), previous)
 
     monkeypatch.setattr(JournalWriter, "create", from_the_clock)
+
+
+async def brief_outage_of_one_disk(s):
+    await written(s)
+    failed = s.cluster.machine("b1").disk.failed
+    failed["/ledgers2"] = errno.EIO
+    for _ in range(30):
+        await asyncio.sleep(0.5)
+        assert not s.cluster.bookies["b1"].substitutes, "the disk was substituted before its timeout"
+    failed.clear()
+    await writable(s)
+
+
+@mutation(Script(brief_outage_of_one_disk, AssertionError, "substituted", settings=TWO_DISKS), stage=Stage.STANDARD)
+def disks_are_substituted_at_once(monkeypatch):
+    """Random runs seldom notice this: the peers must agree to a substitute, and the returning disk is taken back."""
+
+    def one_probe(*arguments, retry=False, **options):
+        return failures.find_failed(*arguments, **options)
+
+    monkeypatch.setattr(substitutes, "find_failed", one_probe)
