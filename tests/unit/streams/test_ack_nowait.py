@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import time
 from contextlib import suppress
 
 import pytest
@@ -108,7 +109,7 @@ async def test_close_raises_a_failed_write_and_releases_the_subscriber(namespace
     with pytest.raises(MetadataStoreError):
         await reader.close()
     await reader.close()
-    with pytest.raises(LockError):
+    with pytest.raises(LockError, match="reader or writer is closed"):
         reader.ack_nowait(records[4])
     async with namespace.open_reader("a", subscriber="s", lock_timeout=0) as successor:
         assert await successor.read(1) == records[:1]
@@ -151,3 +152,32 @@ async def test_only_a_reached_record_of_a_subscribers_own_reader_is_accepted(nam
             other.ack_nowait((await other.read(1))[0])
     await reader.close()
     assert not writes.begun
+
+
+async def singly(reader):
+    while records := await reader.read(1):
+        yield records[0]
+
+
+async def by_batches(reader):
+    async for batch in reader.batches():
+        for record in batch.records():
+            yield record
+
+
+@pytest.mark.parametrize("iterate", [aiter, singly, by_batches])
+async def test_a_handler_that_never_awaits_does_not_hold_up_the_writes(namespace, monkeypatch, iterate):
+    monkeypatch.setattr(deferred_acks, "INTERVAL_SECONDS", 0.001)
+    async with namespace.open_writer("a", create=True) as writer:
+        for _ in range(300):
+            await writer.append(b"an entry of its own")
+    async with namespace.open_reader("a", subscriber="s", tail=False) as reader:
+        writes = Writes(monkeypatch)
+        while reader._cursor.buffered < 300:  # from then on, no read waits
+            await reader._wait_for(300, 0, None)
+        async for record in iterate(reader):
+            time.sleep(0.002)  # noqa: ASYNC251
+            reader.ack_nowait(record)
+            if writes.ended or record.sequence_id == 290:
+                break
+        assert writes.ended

@@ -98,7 +98,10 @@ class LogLock:
         if self._taken is not None:
             raise NotOwnerError(f"another client has taken over: {self._taken}", self._taken.owner)
         if self.state is not _HELD:
-            raise LockError(f"the lock {self._directory} is not held: it is {self.state.value}")
+            cause = (
+                "its reader or writer is closed" if self.state is LockState.RELEASED else f"it is {self.state.value}"
+            )
+            raise LockError(f"the lock {self._directory} is not held: {cause}")
 
     async def condition(self) -> list[Operation]:
         """Return checks that make a metadata transaction fail unless the lock is held.

@@ -7,6 +7,7 @@ pending until a write of it has succeeded. Writes only move the subscriber forwa
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 
 from ...runtime.loop_thread import new_lock
 from ..errors import StreamClosedError
@@ -16,12 +17,18 @@ from .records import Record, address_of
 INTERVAL_SECONDS = 0.1
 """The pause after each write. It limits the load on the metadata store, and what a crash repeats."""
 
+PAUSE_SECONDS = 0.002
+"""For how long a reader lets the event loop run, once in each interval. An application that handles prefetched records
+without awaiting anything would otherwise hold up the writes."""
+
 
 class DeferredAcks:
     """Any thread may call `add`. The other methods run on the event loop."""
 
-    def __init__(self, locks: ReaderLocks) -> None:
+    def __init__(self, locks: ReaderLocks, wall_ms: Callable[[], int]) -> None:
         self._locks = locks
+        self._wall_ms = wall_ms  # uvloop's own clock stands still while the application runs
+        self._paused_ms = wall_ms()
         self._lock = new_lock()  # for the next five
         self._pending: Record | None = None
         self._pending_address: tuple[int, ...] = ()
@@ -51,6 +58,13 @@ class DeferredAcks:
     def start(self) -> None:
         if not self._is_closed:
             self._task = asyncio.ensure_future(self._run())
+
+    def is_pause_due(self) -> bool:
+        return self._pending is not None and abs(self._wall_ms() - self._paused_ms) >= INTERVAL_SECONDS * 1000
+
+    async def pause(self) -> None:
+        await asyncio.sleep(PAUSE_SECONDS)
+        self._paused_ms = self._wall_ms()
 
     async def _run(self) -> None:
         try:

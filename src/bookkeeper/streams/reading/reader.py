@@ -85,7 +85,9 @@ class StreamReader:
         self._skipped: list[LostRecords] = []
         self._cursor = Cursor(self._parsed(start))
         self._right = right
-        self._deferred = DeferredAcks(right) if right is not None and right.has_subscriber else None
+        self._deferred: DeferredAcks | None = None
+        if right is not None and right.has_subscriber:
+            self._deferred = DeferredAcks(right, self._history.runtime.wall_ms)
         self._origin = Origin()
         self._idle_timeout = idle_timeout
         self._idle_deadline: float | None = None
@@ -195,12 +197,14 @@ class StreamReader:
 
     async def __aiter__(self) -> AsyncGenerator[Record, None]:
         """Yield the records one by one, in order. See `batches` for when iteration ends and which errors it raises."""
-        cursor, closes = self._cursor, self._closes
+        cursor, closes, deferred = self._cursor, self._closes, self._deferred
         try:
             while self._ready(closes) or await self._continues(closes):
                 for record in cursor.records():
                     cursor.at = record
                     yield record
+                    if deferred is not None and deferred.is_pause_due():
+                        await deferred.pause()
         finally:
             await self._iteration_ended()
 
@@ -220,6 +224,7 @@ class StreamReader:
             while self._ready(closes) or await self._continues(closes):
                 if (batch := self._cursor.take_batch()) is not None:
                     yield batch
+                    await self._let_acks_proceed()
         finally:
             await self._iteration_ended()
 
@@ -235,7 +240,13 @@ class StreamReader:
         next call retries at `position`.
         """
         check_count(most)
-        return self._cursor.take(most) if await self._wait_for(most, self._closes, timeout) else []
+        closes = self._closes
+        await self._let_acks_proceed()
+        return self._cursor.take(most) if await self._wait_for(most, closes, timeout) else []
+
+    async def _let_acks_proceed(self) -> None:
+        if self._deferred is not None and self._deferred.is_pause_due():
+            await self._deferred.pause()
 
     # --- shared with the sync reader ---
 
