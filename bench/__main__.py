@@ -31,11 +31,11 @@ def new_parser() -> argparse.ArgumentParser:
             several = "+" if isinstance(default, list) else None
             command.add_argument(f"--{option}", type=kind, nargs=several, default=default, help=f"{text} ({default})")
         command.add_argument("--list", action="store_true", help="print the names of the parts")
-        command.add_argument("--only", nargs="+", default=[""], metavar="TEXT", help="parts whose name has such a text")
+        command.add_argument("--only", nargs="+", default=[""], metavar="TEXT", help="only parts whose name has TEXT")
         command.add_argument("--resume", action="store_true", help="keep the saved pairs, and measure the missing ones")
         command.add_argument("--directory", type=Path, default=ROOT / "build/bench", help="for data and results")
         for output in ("json", "table", "svg"):
-            command.add_argument(f"--{output}", type=Path, metavar="FILE", help="instead of a file in the directory")
+            command.add_argument(f"--{output}", type=Path, metavar="FILE", help=f"where to write the {output} report")
     return parser
 
 
