@@ -1,8 +1,9 @@
 """Records a release for the compatibility tests: `python -m tests.releases.record COMMIT [PART...]`.
 
 Runs this package's programs against the source of that commit and stores the results in `tests/data/releases`. The
-parts are `surface`, `cluster`, `node`, `joined`, and with a cluster for each storage engine, `engines`, `operated`,
-`extended` and `disks`; the default is all. Needs git, Java, etcd and the `test` extra. Never edit the results.
+parts are `surface`, `cluster`, `node`, `joined`, `tiered`, and with a cluster for each storage engine, `engines`,
+`operated`, `extended` and `disks`; the default is all. Needs git, Java, etcd and the `test` extra. Never edit the
+results.
 """
 
 import os
@@ -23,6 +24,7 @@ ARCHIVES = {
     "cluster": ["cluster"],
     "node": ["node"],
     "joined": ["joined"],
+    "tiered": ["tiered"],
     "engines": [f"cluster-{engine}" for engine in ENGINES],
     **{part: [f"{part}-{engine}" for engine in ENGINES] for part in ("operated", "extended", "disks")},
 }

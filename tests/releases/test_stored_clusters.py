@@ -10,7 +10,6 @@ import pytest
 import bookkeeper
 import bookkeeper.sync
 from tests.long.process import ROOT, run
-from tests.support.waiting import wait_until
 
 from . import cluster
 from .archives import archives, case, engine_of, is_older, upgrade
@@ -46,35 +45,6 @@ def test_stored_cluster_opens(archive, formats):
                 if Path("rows.jsonl").exists():
                     assert rows(namespace) == cluster.ROWS
                     check_ingest_checkpoint(namespace)
-
-
-@pytest.mark.parametrize(
-    "archive", [case(each, long=True) for each in archives("cluster") if each.parent.name not in WITHOUT_STREAMS]
-)
-def test_stored_cluster_moves_to_a_new_site(tmp_path):
-    def command(*words):
-        done = subprocess.run([sys.executable, "-m", "bookkeeper", *words], capture_output=True, text=True)
-        assert done.returncode == 0, done.stderr
-
-    (bucket := tmp_path / "bucket").mkdir()
-    with bookkeeper.sync.connect(cluster.URI) as client, cluster.running(client, autoRecoveryDaemonEnabled="true"):
-        upgrade()
-        command("tier", "enable", bucket.as_uri(), "--uri", cluster.URI)
-        command("tier", "flush", "--uri", cluster.URI)
-    for path in (*Path().glob("meta.db*"), *map(Path, cluster.BOOKIES)):
-        path.rename(f"lost-{path}")
-
-    command("tier", "recover", bucket.as_uri(), "site", "--machines", "1", "--force")
-    command("metadata", "restore", "site/site.backup", "--uri", cluster.URI)
-    with bookkeeper.sync.connect(cluster.URI) as client, cluster.running(client, autoRecoveryDaemonEnabled="true"):
-        roll_forward = [sys.executable, "-m", "bookkeeper", "metadata", "roll-forward", "--uri", cluster.URI]
-        wait_until(lambda: subprocess.run(roll_forward).returncode == 0, "the site rolls forward", 120)
-        command("tier", "flush", "--uri", cluster.URI)
-        for ledger_id in (*range(len(cluster.DIGESTS)), cluster.STRIPED, cluster.OPEN):
-            with client.open_ledger(ledger_id, password=b"s") as reader:
-                assert [entry.data for entry in reader] == ENTRIES
-        with cluster.open_namespace() as namespace:
-            check_streams(namespace)
 
 
 RESUME_INGEST = """
