@@ -23,7 +23,7 @@ from .cache import install
 from .network import INTERFACE, MTU
 
 ADDRESSES = {"host1": "10.0.0.1", "host2": "10.0.0.2", "host3": "10.0.0.3", "client": "10.0.0.9"}
-ALL_ADDRESSES = ADDRESSES | {f"host{number}": f"10.0.0.{number}" for number in (4, 5, 6)}
+ALL_ADDRESSES = ADDRESSES | {f"host{number}": f"10.0.0.{number}" for number in (4, 5, 6, 7)}
 DISK_BYTES, MOUNT_POINT = 16 << 30, "/var/lib"
 FORMAT = {"ext4": ("-E", "lazy_itable_init=0,lazy_journal_init=1"), "xfs": ()}
 MOUNT_OPTIONS = {"ext4": "loop", "xfs": "loop,nouuid"}

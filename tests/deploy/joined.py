@@ -14,13 +14,17 @@ from .nodes import NODE_DIRECTORY, Cluster, three_hosts
 
 
 class JoinedCluster(Cluster):
-    """Join files and profiles are in `files`, which all hosts see."""
+    """Join files and profiles are in `files`, which all hosts see. Nodes and `shell` get the `variables`."""
+
+    topic_options = ""
+    """What the pipeline adds to `topic create`."""
 
     def __init__(self, root, network, file_system, options, disk_bytes):
         super().__init__(root, network, file_system, options, disk_bytes)
         self._new_host = partial(Host, root, network=network, file_system=file_system, disk_bytes=disk_bytes)
         self.files = root / "files"
         self.files.mkdir()
+        self.variables = []
         self.load = Load(self.client, str(self.files / "load.librdkafka.json"))
 
     def join_file(self, host):
@@ -31,7 +35,7 @@ class JoinedCluster(Cluster):
 
     def start_node(self, host, *variables):
         command = "bookkeeper", "node", "--dir", NODE_DIRECTORY, "--join", self.join_file(host), "--broker"
-        self.nodes[host] = host.start_service("node", "env", *variables, *command, *self._options)
+        self.nodes[host] = host.start_service("node", "env", *self.variables, *variables, *command, *self._options)
 
     async def start(self):
         await asyncio.gather(*(host.boot() for host in self.hosts))
@@ -46,7 +50,8 @@ class JoinedCluster(Cluster):
         """Run commands with the manual's variables, by default on the newest host."""
         host = host or self.hosts[-1]
         variables = f"BOOKKEEPER_JOIN={self.join_file(host)}", f"BOOKIE_CONF={NODE_DIRECTORY}/conf/node.conf"
-        return await host.run("env", f"--chdir={self.files}", *variables, "sh", "-ec", script, check=check)
+        environment = "env", f"--chdir={self.files}", *self.variables, *variables
+        return await host.run(*environment, "sh", "-ec", script, check=check)
 
     async def command(self, *words, host=None, check=True):
         profile = self.files / "admin.profile"

@@ -57,6 +57,11 @@ class Cluster:
     async def start(self):
         await self.boot(*self.hosts)
 
+    async def close(self):
+        for host in (self.client, *self.hosts):
+            await host.switch_off()
+            host.discard_disk()
+
     async def boot(self, *hosts):
         """Switch hosts on. As on a real machine, their services start at once and in no order."""
         await asyncio.gather(*(host.boot() for host in hosts))
@@ -142,6 +147,4 @@ async def three_hosts(root, *options, file_system="ext4", delay=0.0, disk_bytes=
                 print(f"--- the end of {log} ---", *log.read_text(errors="replace").splitlines()[-40:], sep="\n")
             raise
         finally:
-            for host in (cluster.client, *cluster.hosts):
-                await host.switch_off()
-                host.discard_disk()
+            await cluster.close()

@@ -25,10 +25,10 @@ from tests.tables.outside.postgres import assert_same_rows, postgres
 from tests.tables.outside.shop import Shop
 
 from .kafka_load import settings_for
-from .nodes import URI, note
+from .nodes import note
 
 ORDERS, POSTINGS, PARTITIONS = "shop.public.orders", "postings", 3
-NAMESPACE = f"distributedlog-{URI}?namespace=/streams"
+ITEMS, NAMESPACE = "shop.public.items", "/streams"
 BATCH_SECONDS, CALL_SECONDS = 15, 20
 ICEBERG = {"format": "iceberg", "portable_names": True}
 FILTERS = {
@@ -41,14 +41,15 @@ FILTERS = {
 class Transfers:
     """Writes each number to all partitions in one transaction, and handles errors as librdkafka's manual says."""
 
-    def __init__(self, profile, seed, stop):
-        self._settings = settings_for(str(profile)) | {"transactional.id": "transfers", "log_level": LOG_NOTICE}
-        self._dice, self._stop, self._producer = random.Random(seed), stop, None
+    def __init__(self, profile, seed):
+        self._profile, self._dice, self._producer = profile, random.Random(seed), None
+        self.stop = threading.Event()
         self.number, self.committed, self.in_doubt = 0, set(), set()
         self._aborted_unsent = None
 
     def run(self):
-        while not self._stop.wait(0.5):
+        self._producer = None  # its profile may be outdated
+        while not self.stop.wait(0.5):
             self.number, began = self.number + 1, time.monotonic()
             try:
                 self._transfer(self.number)
@@ -69,7 +70,8 @@ class Transfers:
 
     def _transfer(self, number):
         if self._producer is None:
-            self._producer = Producer(self._settings, logger=self)
+            settings = settings_for(str(self._profile)) | {"transactional.id": "transfers", "log_level": LOG_NOTICE}
+            self._producer = Producer(settings, logger=self)
             self._call(self._producer.init_transactions)
         self._producer.begin_transaction()
         for partition in range(PARTITIONS):
@@ -89,8 +91,13 @@ class Transfers:
             try:
                 return method(CALL_SECONDS)
             except KafkaException as error:
-                if not error.args[0].retriable() or self._stop.is_set():
+                if not error.args[0].retriable() or self.stop.is_set():
                     raise
+
+    def doubt_from(self, first):
+        """Allow the transfers from this number on to be missing, though each only as a whole."""
+        self.in_doubt |= {each for each in self.committed if each >= first}
+        self.committed -= self.in_doubt
 
     def assert_exact(self, table):
         found = defaultdict(list)
@@ -112,14 +119,15 @@ class Pipeline:
 
     async def start(self, stack, seed):
         await self._cluster.shell(f"""
-            for topic in {ORDERS} shop.public.items {POSTINGS}; do
-                bookkeeper topic create $topic --partitions {PARTITIONS}
+            for topic in {ORDERS} {ITEMS} {POSTINGS}; do
+                bookkeeper topic create $topic --partitions {PARTITIONS} {self._cluster.topic_options}
             done
             bookkeeper profile create shop --kafka --write 'shop.*' --read 'shop.*' --group marks
             bookkeeper profile create bank --kafka --write {POSTINGS} --transactional-id transfers""")
         await self.on_client(self._start_sources, stack, seed)
-        self.transfers = Transfers(self._cluster.files / "bank.librdkafka.json", seed, self._stop)
+        self.transfers = Transfers(self._cluster.files / "bank.librdkafka.json", seed)
         stack.callback(self._stop.set)
+        stack.callback(self.transfers.stop.set)
         self._writers = [self._threads.submit(each) for each in (self._change_rows, self.transfers.run)]
         self.start_jobs()
 
@@ -187,15 +195,44 @@ class Pipeline:
 
             await until(has_advanced, f"the table {name} to advance", interval=3)
 
+    @contextlib.asynccontextmanager
+    async def interrupted(self):
+        """Stop Debezium and the jobs for a block that replaces the cluster, and restart them with new profiles.
+
+        The database keeps changing. Transfers continue until the cluster ends, so those within the block may be lost.
+        """
+        await self.stop_jobs()
+        await self.on_client(self._debezium.stop)
+        first_at_risk = self.transfers.number
+        yield
+        self.transfers.stop.set()
+        await asyncio.wrap_future(self._writers.pop())
+        self.transfers.doubt_from(first_at_risk)
+        await self._cluster.shell("for name in shop bank; do bookkeeper profile create $name --kafka --replace; done")
+        self.transfers.stop.clear()
+        self._writers.append(self._threads.submit(self.transfers.run))
+        self._debezium.use_profile(self._cluster.files / "shop")
+        await self.on_client(self._debezium.__enter__)
+        self.start_jobs()
+
     async def finish(self):
         """Stop writing, and bring the tables up to date."""
         self._stop.set()
+        self.transfers.stop.set()
         while self._writers:
             await asyncio.wrap_future(self._writers.pop())
         await self.stop_jobs()
         await self.on_client(self._debezium.stop)
+        await self._update_tables()
+
+    async def rebuild(self):
+        """Replace the tables by new ones, which have read their topics from the start."""
+        self._lake = self._root / "lake" / "rebuilt"
+        await self._update_tables()
+
+    async def _update_tables(self):
         await self._cluster.client.run(*self._job(POSTINGS))
-        for topic in ORDERS, "shop.public.items":
+        for topic in ORDERS, ITEMS:
             await self.run_job(topic)
 
     async def run_job(self, topic, check=True, **options):

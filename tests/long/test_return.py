@@ -1,4 +1,7 @@
-"""Three secure nodes of release 0.7.0 go to this release, back and forward again, one at a time under load."""
+"""Three secure nodes of release 0.7.0 go to this release, back and forward again, one at a time under load.
+
+They then get a bucket.
+"""
 
 import asyncio
 import json
@@ -14,8 +17,10 @@ from confluent_kafka import Producer, TopicPartition
 from tests.chaos.process import PATIENCE, Process, until
 from tests.releases.record import PREVIOUS, extract
 from tests.support import kafka_workloads as kafka
+from tests.support import s3
 from tests.support.joined import COMMAND, joined_cluster
 from tests.support.kafka_workloads import COPIES, EVENTS, KEYS, PARTITIONS
+from tests.support.secure_site import URL
 from tests.support.tables import has_rows, job_command, rows
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3000)]
@@ -29,7 +34,9 @@ class Site:
 
     def __init__(self, cluster, stack):
         self.cluster, self._root, self._stack = cluster, cluster.root, stack
-        self._variables = {"new": {}, "old": {"PYTHONPATH": extract(PREVIOUS, self._root)}}
+        (self._root / "store").mkdir()
+        endpoint, _ = stack.enter_context(s3.s3_server(self._root / "store", volume_mb=64))
+        self._variables = {"new": s3.client_environment(endpoint), "old": {"PYTHONPATH": extract(PREVIOUS, self._root)}}
         self._threads, self._running = stack.enter_context(ThreadPoolExecutor(5)), {}
         self._jobs = {name: Process(self._root / f"{name}.log") for name in TABLES}
         self._rounds, self._resting_at, self.failures = 0, [0] * PARTITIONS, []
@@ -152,6 +159,18 @@ class Site:
         kept.commit_transaction(PATIENCE)
         await self.operate(release)
 
+    async def enable_bucket(self):
+        spanning = self.begin("tiered")
+        await self.run("new", "tier", "enable", URL)
+        await self.run("new", "tier", "flush")
+        spanning.commit_transaction(PATIENCE)
+        await self.progress()
+        await self.run("new", "tier", "verify")
+        status = json.loads((await self.run("new", "tier", "status", "--json")).stdout)
+        assert status["uploaded_ledgers"]
+        assert not status["problems"]
+        await self.operate("new")
+
     def read(self, topic, index, count):
         with closing(kafka.new_consumer(self.settings, "g-reader", **{"enable.partition.eof": True})) as consumer:
             consumer.assign([TopicPartition(topic, index, 0)])
@@ -179,8 +198,9 @@ async def test_no_record_is_lost_or_repeated_and_no_group_is_rewound(tmp_path):
         await site.operate("old")
         for name, release in changes.items():
             await site.change_to(release, name)
+        await site.enable_bucket()
         site.begin(large := "x" * 5000).commit_transaction(PATIENCE)  # a batch of this size is stored as it came
         await site.progress()
         await site.verify()
-        assert site.read(SPANNING, 0, len(changes) + 1) == [*changes, large]
+        assert site.read(SPANNING, 0, len(changes) + 2) == [*changes, "tiered", large]
         assert not site.failures

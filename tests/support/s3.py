@@ -1,4 +1,4 @@
-"""A SeaweedFS server on the loopback interface, which requires credentials."""
+"""A SeaweedFS server that requires credentials."""
 
 import json
 import os
@@ -29,7 +29,7 @@ def client_environment(endpoint):
 
 
 @contextmanager
-def s3_server(directory, volume_mb=16):
+def s3_server(directory, volume_mb=16, address="127.0.0.1"):
     """Yield the endpoint URL and an Arrow file system, once `BUCKET` accepts writes. It has up to 32 volumes."""
     weed = require("weed")
     credentials = [{"accessKey": ACCESS_KEY, "secretKey": SECRET_KEY}]
@@ -44,10 +44,10 @@ def s3_server(directory, volume_mb=16):
         "-dir=.", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false", "-master.peers=none",
         f"-master.volumeSizeLimitMB={volume_mb}", "-volume.max=32", "-volume.minFreeSpace=1MiB",
         "-filer.localSocket=filer.sock",
-        "-s3", "-s3.config=s3.json", "-s3.ip.bind=127.0.0.1", "-s3.localSocket=s3.sock", "-s3.port.iceberg=0",
+        "-s3", "-s3.config=s3.json", f"-s3.ip.bind={address}", "-s3.localSocket=s3.sock", "-s3.port.iceberg=0",
         *(f"-{name}={port}" for name, port in ports.items()),
     ]  # fmt: skip
-    endpoint, log = f"http://127.0.0.1:{ports['s3.port']}", directory / "weed.log"
+    endpoint, log = f"http://{address}:{ports['s3.port']}", directory / "weed.log"
     keys = {"access_key": ACCESS_KEY, "secret_key": SECRET_KEY}
     files = fs.S3FileSystem(**keys, endpoint_override=endpoint, region="us-east-1", allow_bucket_creation=True)
 

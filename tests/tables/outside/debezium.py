@@ -74,12 +74,16 @@ class Debezium:
         for name, values in ("worker", worker), ("connector", connector | settings):
             (directory / f"{name}.properties").write_text("".join(f"{key}={each}\n" for key, each in values.items()))
         if profile:
-            self._client = json.loads(profile.with_suffix(".librdkafka.json").read_text())
-            text = profile.with_suffix(".java.properties").read_text()
-            with (directory / "worker.properties").open("a") as file:
-                file.write(text + re.sub(r"(?m)^(?=[a-z.]+=)", "producer.", text))
+            self.use_profile(profile)
         database("create schema control; create table control.marks (id text primary key)")
         database("create table control.signals (id text primary key, type text, data text)")
+
+    def use_profile(self, profile):
+        """Connect uses it from its next start."""
+        self._client = json.loads(profile.with_suffix(".librdkafka.json").read_text())
+        text = profile.with_suffix(".java.properties").read_text()
+        with (self._directory / "worker.properties").open("a") as file:
+            file.write(text + re.sub(r"(?m)^(?=[a-z.]+=)", "producer.", text))
 
     def __enter__(self):
         main = "org.apache.kafka.connect.cli.ConnectStandalone", "worker.properties", "connector.properties"
