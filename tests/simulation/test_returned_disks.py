@@ -10,12 +10,13 @@ import pytest
 from bookkeeper.bookie.host.substitutes import stem
 from bookkeeper.bookie.offline import contents, relocation
 from bookkeeper.bookie.offline.salvage import salvage
+from bookkeeper.bookie.repair.validation import ids_only
 from bookkeeper.bookie.storage.engines import DB, ENGINES, SORTED
 from bookkeeper.bookie.storage.gc.store_guard import StoreGuard
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.errors import ConfigurationError
 from bookkeeper.types import BookieId
-from tests.simulator.world.disk import Volume
+from tests.simulator.world.disk import SECTOR, Volume
 from tests.support.scale import first_in_gate, scaled
 from tests.support.substitutes import substitute_regardless
 
@@ -423,5 +424,57 @@ def test_an_operators_folder_is_kept_although_its_name_resembles_that_of_old_fil
             may_lose(s, "b1")
             contents.empty((await s.connect("b1")).context.runtime.files, ["/ledgers1"])
         assert [path for path in paths if path not in disks(s)[0].names] == []
+
+    play(scenario, settings=IMPATIENT)
+
+
+def break_a_log(s, root, place):
+    """Give the largest entry log below `root` a bad sector, at a share of its length."""
+    disk = disks(s)[0]
+    inode = max((disk.names[path] for path in logs(disk, root)), key=lambda each: len(each.seen))
+    inode.bad.add(int(place * len(inode.seen)) // SECTOR)
+
+
+@pytest.mark.parametrize("engine", first_in_gate(ENGINES))
+@pytest.mark.parametrize("place", [0, 0.6], ids=["header", "entries"])
+@pytest.mark.parametrize("disk", ["returned", "new"])
+def test_a_bad_sector_in_a_substitute_does_not_prevent_its_move(engine, place, disk):
+    async def scenario(s):
+        await written(s)
+        await substituted(s, root := with_logs(s))
+        substitute, machine = s.cluster.bookies["b1"].substitutes[root], s.cluster.machine("b1")
+        for _ in range(10):  # some engines choose a directory for each log
+            writers = await written(s, ack=3)
+            await s.cluster.stop_bookie("b1")
+            if logs(machine.disk, substitute):
+                break
+            await s.start("b1")
+        break_a_log(s, substitute, place)
+        machine.disk.failed.clear()
+        if disk == "new":
+            for path in [path for path in machine.disk.names if path.startswith(f"{root}/")]:
+                machine.disk.lose_file(path)
+            with pytest.raises(ConfigurationError, match="bad sector: start the bookie"):
+                await offline(s, relocation.restore_disk, root)
+        assert await s.cluster.start_bookie("b1")
+        await taken_back(s)
+        storage = s.cluster.bookies["b1"].storage
+        for writer in writers:
+            assert not (await s.on("b1", storage.examine(writer.id, 0, 5, ids_only))).damage
+        assert await held(s, writers) == [5] * 4
+
+    play(scenario, settings=IMPATIENT | {"ledgerStorageClass": engine})
+
+
+def test_a_disk_with_a_bad_sector_is_not_copied():
+    async def scenario(s):
+        writers = await written(s)
+        await s.cluster.stop_bookie("b1")
+        break_a_log(s, root := with_logs(s), 0.6)
+        with pytest.raises(ConfigurationError, match="bad sector, so nothing was changed: unmount"):
+            await offline(s, relocation.remove_disk, root)
+        assert not leftovers(disks(s)[0])
+        assert await s.cluster.start_bookie("b1")
+        assert await held(s, writers) == [5] * 4
 
     play(scenario, settings=IMPATIENT)

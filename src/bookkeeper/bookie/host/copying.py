@@ -12,7 +12,8 @@ from contextlib import suppress
 from itertools import count
 
 from ...errors import ConfigurationError, CorruptStorageError
-from ...runtime import Files
+from ...runtime import File, Files
+from ...runtime.bad_sectors import has_bad_sector, read_around
 from ..file_names import NEXT_VERSION_FILE, SET_ASIDE_PREFIX, VERSION_FILE, current, log_name, parse_log_name
 from ..storage.entry_log import format as fmt
 from ..storage.entry_log.directories import list_logs, stored_sizes
@@ -48,6 +49,16 @@ def begin_copy(files: Files, source: str, target: str) -> list[str]:
     _drop_outdated(files, origin, copy)
     names = map(log_name, list_logs(files, origin))
     return [name for name in names if not files.exists(f"{copy}/{name}") and _is_sealed(files, f"{origin}/{name}")]
+
+
+def unreadable_log(files: Files, source: str, target: str) -> int | None:
+    """The first entry log that has yet to be copied and has a bad sector, if any.
+
+    Such a log must be replaced, because a copy would have zeros where a read now fails.
+    """
+    origin, copy = current(source), incoming(target, source)
+    uncopied = (log_id for log_id in list_logs(files, origin) if not _has(files, origin, copy, log_name(log_id)))
+    return next((log_id for log_id in uncopied if has_bad_sector(files, f"{origin}/{log_name(log_id)}")), None)
 
 
 def copy_ahead(files: Files, source: str, target: str, name: str) -> None:
@@ -118,14 +129,19 @@ def _has(files: Files, origin: str, copy: str, name: str) -> bool:
     if parse_log_name(name) is None:
         return False
     with suppress(FileNotFoundError), files.open(f"{origin}/{name}") as one, files.open(f"{copy}/{name}") as other:
-        return one.size() == other.size() and one.pread(fmt.HEADER_SIZE, 0) == other.pread(fmt.HEADER_SIZE, 0)
+        return one.size() == other.size() and _header(one) == other.pread(fmt.HEADER_SIZE, 0)
     return False
 
 
 def _is_sealed(files: Files, path: str) -> bool:
     with suppress(FileNotFoundError, CorruptStorageError), files.open(path) as file:
-        return fmt.parse_header(file.pread(fmt.HEADER_SIZE, 0)).map_offset > 0
+        return fmt.parse_header(_header(file)).map_offset > 0
     return False
+
+
+def _header(file: File) -> bytes:
+    """An entry log's header, with zeros in place of a bad sector."""
+    return read_around(file, fmt.HEADER_SIZE, 0).data
 
 
 def _copy_tree(files: Files, source: str, target: str, show: Progress) -> None:

@@ -6,6 +6,7 @@ and verified and the cookies have changed, so a move can be interrupted and repe
 
 from __future__ import annotations
 
+import errno
 from contextlib import suppress
 from posixpath import basename, dirname
 
@@ -55,6 +56,15 @@ async def restore_disk(
     worker = runtime.workers("disk-copy")
     try:
         copied = await worker.submit(copying.copy_directory, files, source, root, show)
+    except OSError as error:
+        if error.errno != errno.EIO or await worker.submit(copying.unreadable_log, files, source, root) is None:
+            raise
+        copying.begin_copy(files, source, root)  # by which the bookie recognises the disk
+        substitutes.set_temporary(files, source, True)
+        raise ConfigurationError(
+            f"an entry log in {source} has a bad sector: start the bookie, which replaces that log and then takes "
+            f"{root} into use by itself"
+        ) from error
     finally:
         await worker.close()
     await substitutes.switch(files, driver, stored, substitutes.applied(config, in_use), [root])
@@ -107,8 +117,14 @@ async def remove_disk(
     substitutes.create(files, path)
     try:
         copied = copying.copy_directory(files, root, path, show)
-    except BaseException:
+    except BaseException as error:
         files.remove_tree(path)
+        is_io_error = isinstance(error, OSError) and error.errno == errno.EIO
+        if is_io_error and copying.unreadable_log(files, root, path) is not None:
+            raise ConfigurationError(
+                f"an entry log in {root} has a bad sector, so nothing was changed: unmount the disk, keep it, and "
+                "repeat the command. The bookie then copies the entries from other bookies"
+            ) from error
         raise
     await substitutes.switch(files, driver, stored, substitutes.applied(config, in_use | {root: path}), [path])
     return path, copied

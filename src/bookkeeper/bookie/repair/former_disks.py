@@ -35,8 +35,9 @@ from ...metadata.api import MetadataDriver
 from ...metadata.formats.cookie import Cookie
 from ...record_format import RecordFormat
 from ...runtime import NO_SPACE, Files, Runtime, Workers
+from ...runtime.bad_sectors import has_bad_sector
 from ...types import BookieId
-from ..file_names import DIRTY_FILE, LEDGERS, LOCATIONS, REPLACES_FILE, TEMPORARY_FILE, VERSION_FILE, current
+from ..file_names import DIRTY_FILE, LEDGERS, LOCATIONS, REPLACES_FILE, TEMPORARY_FILE, VERSION_FILE, current, log_name
 from ..host import copying, old_files
 from ..host.labels import label_in
 from ..host.substitutes import cookie_in, is_temporary
@@ -119,7 +120,8 @@ class FormerDisk:
                         raise
                 if logs is not None and self._runtime.now() - failed_at >= STEADY_SECONDS:
                     await self._copy_ahead(logs)
-                    take_back(self._root)
+                    if not await self._evacuate_unreadable_log():  # the logs that are not sealed remain
+                        take_back(self._root)
             except FatalBookieError:
                 raise
             except (BookKeeperError, OSError) as error:
@@ -153,7 +155,26 @@ class FormerDisk:
         for name in names:
             with suppress(FileNotFoundError):  # garbage collection has deleted it
                 await self._storage.restore_rate.take(self._files.stored_size(f"{current(self._substitute)}/{name}"))
-                await self._thread.submit(copying.copy_ahead, self._files, self._substitute, self._root, name)
+                try:
+                    await self._thread.submit(copying.copy_ahead, self._files, self._substitute, self._root, name)
+                except OSError:
+                    if await self._thread.submit(has_bad_sector, self._files, f"{current(self._substitute)}/{name}"):
+                        await self._evacuate_unreadable_log()
+                    raise
+
+    async def _evacuate_unreadable_log(self) -> bool:
+        """Try to get rid of a log whose bad sector prevents the move. Returns whether there was one."""
+        assert self._substitute is not None
+        log_id = await self._thread.submit(copying.unreadable_log, self._files, self._substitute, self._root)
+        collector = self._storage.garbage_collector
+        if log_id is None:
+            return False
+        path = f"{current(self._substitute)}/{log_name(log_id)}"
+        log.warning("%s has a bad sector: moving its entries to another log", path)
+        for partition in self._storage.directories:
+            if collector is not None and partition.log_path(log_id) == path:
+                await collector.evacuate(partition, log_id)
+        return True
 
     async def _end_limbo(self, folder: str) -> None:
         """End the limbo of the unclosed ledgers of which `folder` proves that they lack no entry."""

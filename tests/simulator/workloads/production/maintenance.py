@@ -118,7 +118,7 @@ class Maintenance:
         return any(inode.bad for inode in self._cluster.machine(name).disk.names.values())
 
     def _is_explained(self, name: str, root: str, error: Exception) -> bool:
-        disk, code = self._cluster.machine(name).disk, getattr(error, "errno", None)
+        disk, code = self._cluster.machine(name).disk, getattr(error.__cause__ or error, "errno", None)
         if disk.failed or (code == errno.EIO and self._has_bad_sector(name)):
             return True
         used = sum(

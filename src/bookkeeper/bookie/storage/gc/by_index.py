@@ -20,7 +20,7 @@ UNKNOWN_VERSION = (-1, -1)
 
 
 async def move_by_index(
-    files: Files, directory: Partition, worker: Workers, log_id: int, move: Callable[[LiveEntries], Awaitable[None]]
+    files: Files, directory: Partition, worker: Workers, log_id: int, move: Callable[[LiveEntries], Awaitable[object]]
 ) -> None:
     """Pass the live entries of a closed log to `move`. Raises `CorruptStorageError`, `OSError`."""
     for ledger_id in await directory.reads.ledgers_in([log_id]):

@@ -39,6 +39,7 @@ import contextlib
 import logging
 import math
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from functools import partial
 
 from ....config import ServerConfiguration
 from ....errors import BookKeeperError, CorruptStorageError
@@ -263,6 +264,17 @@ class GarbageCollector:
         if is_short and self._pressure >= Pressure.TIGHT:
             self._is_compaction_wanted = True
             self._wanted.set()
+
+    async def evacuate(self, directory: Partition, log_id: int) -> None:
+        """Compact a log that has a bad sector, whatever its live share. It stays until its damaged entries have been
+        repaired, which this requests. Raises like `collect`."""
+        number, size = self._directories.index(directory), self._runtime.files.stored_size(directory.log_path(log_id))
+        async with self._turn:
+            if log_id not in await directory.closed_logs():
+                await directory.close_log()
+            await directory.flush()  # so that the index has the repaired entries
+            if log_id in await directory.closed_logs():
+                await self._compact_unreadable(number, directory, log_id, partial(directory.rewrite, apart=False), size)
 
     async def _run(self) -> None:
         urgent_pause = URGENT_SECONDS
@@ -768,18 +780,24 @@ class GarbageCollector:
         except OSError as error:
             log.warning("%s is not compacted for now: %s", directory.log_path(log_id), error)
             if error.errno not in NO_SPACE:
-                await self._compact_unreadable(number, directory, log_id, move)
+                live_bytes = uses[log_id].live if log_id in uses else math.inf
+                await self._compact_unreadable(number, directory, log_id, move, live_bytes)
         finally:
             if stepwise:
                 uses.pop(log_id, None)  # what is left is measured again
 
     async def _compact_unreadable(
-        self, number: int, directory: Partition, log_id: int, move: Callable[[LiveEntries], Awaitable[None]]
+        self,
+        number: int,
+        directory: Partition,
+        log_id: int,
+        move: Callable[[LiveEntries], Awaitable[object]],
+        live_bytes: float,
     ) -> None:
         """Report a log whose scan has failed, and compact it through the index if its live entries fit."""
         directory.reads.on_suspect_log(log_id)
-        use, generation = self._uses[number].get(log_id), directory.index_generation
-        if use is None or 2 * use.live > await directory.movable_bytes():
+        generation = directory.index_generation
+        if 2 * live_bytes > await directory.movable_bytes():
             return
         try:
             await move_by_index(self._runtime.files, directory, self._worker, log_id, move)
@@ -823,6 +841,7 @@ class GarbageCollector:
     async def _delete(self, number: int, directory: Partition, log_id: int, generation: int | None) -> None:
         """Delete an unused entry log, and count the space reclaimed. Keeps the log and raises `OSError` if the index
         has lost writes since `Partition.index_generation` was `generation`. None skips that check."""
+        path = directory.log_path(log_id)
         await directory.remove_log(log_id, generation)
         self._pointers[number].forget(log_id)
         use = self._uses[number].pop(log_id, None)
@@ -830,7 +849,7 @@ class GarbageCollector:
             self.compacted_bytes += use.total - use.live
         elif use is not None:
             self.deleted_bytes += use.total
-        log.info("%s deleted: no entry in it is in use", directory.log_path(log_id))
+        log.info("%s deleted: no entry in it is in use", path)
 
     def _keep(self, number: int, directory: Partition, log_id: int, why: str) -> None:
         self._kept[number][log_id] = None
