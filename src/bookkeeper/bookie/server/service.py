@@ -126,7 +126,7 @@ class RequestService:
     def _cut(self, connection: Connection, call: Call[m.CutRequest]) -> None:
         """Execute a step of a cut. It delays every writer, so the role `write` may not ask for one."""
         cuts, request = self.adds.cuts, call.request
-        if connection.holder is not None and connection.holder.role is not Role.FULL:
+        if connection.holder is not None and connection.holder.role != Role.FULL:
             connection.send(call.status_response(Status.EUA))
         elif not self.context.bucket_link.serves:
             connection.send(call.status_response(Status.EBADREQ))
