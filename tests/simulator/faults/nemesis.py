@@ -47,6 +47,7 @@ class Nemesis:
         """The bookies that a production run does not restart for now, such as one that an operator works on."""
         self.stopped = False
         self._on_restart = on_restart
+        self.before_restart: Callable[[str], None] = lambda _: None
         self._rng = self.world.rng_for("nemesis")
         self._tasks: list[asyncio.Task[None]] = []
         self._waiting: dict[str, list[tuple[int, Fault]]] = {}
@@ -197,6 +198,7 @@ class Nemesis:
     async def _restart(self, name: str, delay: float) -> None:
         await asyncio.sleep(delay)
         while (not self.stopped or self._is_awaited(name)) and not self.cluster.is_up(name):
+            self.before_restart(name)
             if await self.cluster.start_bookie(name):
                 await self._on_restart(name)
                 return

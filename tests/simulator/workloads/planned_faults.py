@@ -32,6 +32,7 @@ class PlannedFaults:
     def __init__(self, sim: Simulation) -> None:
         self._sim, self._world, self._cluster = sim, sim.world, sim.cluster
         self.nemesis = Nemesis(sim.cluster, self._restarted, self.excuse_loss, sim.history.is_deleted)
+        self.nemesis.before_restart = self._excuse_deleted_fences  # a bookie serves while it waits to register
         self.nemesis.injected = sim.report.injected
         if sim.checked:
             sim.metadata.listeners.append(self._metadata_changed)
@@ -104,9 +105,12 @@ class PlannedFaults:
     def _has_settled(self, name: str) -> bool:
         return self._cluster.is_serving(name) and not self._cluster.uses_failed_disk(name)
 
-    def _restarted(self, name: str) -> asyncio.Task[None]:
+    def _excuse_deleted_fences(self, name: str) -> None:
         if self._sim.checked:
             self._sim.tap.promises[name].restarted(self._sim.history.is_deleted)
+
+    def _restarted(self, name: str) -> asyncio.Task[None]:
+        self._excuse_deleted_fences(name)
         return self._world.loop.create_task(self._check_bookie(name), name=f"check {name}")
 
     async def _check_bookie(self, name: str) -> None:
