@@ -66,8 +66,14 @@ async def run_paced(steps: Iterable[None]) -> None:
 async def gather_paced(call: Callable[[T], Awaitable[R]], items: Iterable[T], limit: int) -> list[R]:
     """Await `call(item)` for each item, at most `limit` concurrently, yielding to the event loop before each call.
 
-    The calls run in tasks of their own, whose time is charged to the caller's client too.
+    Several calls run in tasks of their own, whose time is charged to the caller's client too.
     """
+    todo = list(items)
+    if len(todo) == 1:  # as in most fetches of a backlog, where a task would add a twentieth to the CPU time
+        await asyncio.sleep(0)
+        await take_turn()
+        return [await call(todo[0])]
+
     scheduler = task_scheduler.get()
     account = None if scheduler is None else scheduler.current  # the client for which the caller works, if any
 
@@ -81,4 +87,4 @@ async def gather_paced(call: Callable[[T], Awaitable[R]], items: Iterable[T], li
         # This waits for the client's turn if necessary, and charges the call's time to the client.
         return await scheduler.run(account, partial(call_one, item))
 
-    return await gather_bounded(call_in_turn, items, limit)
+    return await gather_bounded(call_in_turn, todo, limit)
