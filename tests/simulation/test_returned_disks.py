@@ -7,6 +7,7 @@ from posixpath import dirname
 
 import pytest
 
+from bookkeeper.bookie.host import copying
 from bookkeeper.bookie.host.substitutes import stem
 from bookkeeper.bookie.offline import contents, relocation
 from bookkeeper.bookie.offline.salvage import salvage
@@ -476,5 +477,25 @@ def test_a_disk_with_a_bad_sector_is_not_copied():
         assert not leftovers(disks(s)[0])
         assert await s.cluster.start_bookie("b1")
         assert await held(s, writers) == [5] * 4
+
+    play(scenario, settings=IMPATIENT)
+
+
+def test_a_finished_copy_outlives_a_bad_sector_in_its_originals_header():
+    """The header's block also has entries, of which that copy is then the only one."""
+
+    async def scenario(s):
+        await substituted(s, "/ledgers2")
+        await written(s, ack=3)
+        substitute, machine = s.cluster.bookies["b1"].substitutes["/ledgers2"], s.cluster.machine("b1")
+        await s.cluster.stop_bookie("b1")
+        machine.disk.failed.clear()
+        files = s.cluster.client_runtime("b1").files
+        (name,) = copying.begin_copy(files, substitute, "/ledgers2")
+        copying.copy_ahead(files, substitute, "/ledgers2", name)
+        break_a_log(s, substitute, 0)
+        machine.kill()
+        assert await offline(s, relocation.restore_disk, "/ledgers2")
+        await s.start("b1")  # which checks every acknowledged entry
 
     play(scenario, settings=IMPATIENT)

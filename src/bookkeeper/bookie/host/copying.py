@@ -12,7 +12,7 @@ from contextlib import suppress
 from itertools import count
 
 from ...errors import ConfigurationError, CorruptStorageError
-from ...runtime import File, Files
+from ...runtime import Files
 from ...runtime.bad_sectors import has_bad_sector, read_around
 from ..file_names import NEXT_VERSION_FILE, SET_ASIDE_PREFIX, VERSION_FILE, current, log_name, parse_log_name
 from ..storage.entry_log import format as fmt
@@ -129,19 +129,19 @@ def _has(files: Files, origin: str, copy: str, name: str) -> bool:
     if parse_log_name(name) is None:
         return False
     with suppress(FileNotFoundError), files.open(f"{origin}/{name}") as one, files.open(f"{copy}/{name}") as other:
-        return one.size() == other.size() and _header(one) == other.pread(fmt.HEADER_SIZE, 0)
+        if one.size() != other.size():
+            return False
+        header = read_around(one, fmt.HEADER_SIZE, 0)
+        if header.first_bad is not None:  # a sealed log gains no record, and the copy has those of the bad sector
+            return _is_sealed(files, f"{copy}/{name}")
+        return header.data == other.pread(fmt.HEADER_SIZE, 0)
     return False
 
 
 def _is_sealed(files: Files, path: str) -> bool:
     with suppress(FileNotFoundError, CorruptStorageError), files.open(path) as file:
-        return fmt.parse_header(_header(file)).map_offset > 0
+        return fmt.parse_header(read_around(file, fmt.HEADER_SIZE, 0).data).map_offset > 0
     return False
-
-
-def _header(file: File) -> bytes:
-    """An entry log's header, with zeros in place of a bad sector."""
-    return read_around(file, fmt.HEADER_SIZE, 0).data
 
 
 def _copy_tree(files: Files, source: str, target: str, show: Progress) -> None:
