@@ -55,8 +55,8 @@ def test_the_workload_detects_a_mutation(monkeypatch, target, mutant, violation)
     assert any(violation in (run_seed(seed, OPTIONS).violation or "") for seed in range(10))
 
 
-def all_stored(self, marker, records, offset, now_ms, add=ProducerState.add):
-    return add(self, marker, marker.size - marker.skipped, offset, now_ms)
+def all_stored(self, marker, records, *more, add=ProducerState.add):
+    return add(self, marker, marker.size - marker.skipped, *more)
 
 
 async def tear_batches(self, send=SegmentWriter.send):
