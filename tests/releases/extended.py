@@ -86,12 +86,12 @@ async def wait_for_cleaner(batches):
     async def is_compacted():
         return await fetch_all(kafka, "table", 0) == survivors(batches)
 
-    async with serving() as (_, kafka, _):
+    async with serving(with_acls=True) as (_, kafka, _):
         await until(is_compacted, "the topic is compacted", pause=0.1)
 
 
 async def write_topics():
-    async with serving() as (namespace, kafka, _):
+    async with serving(with_acls=True) as (namespace, kafka, _):
         await Acls(namespace).add(ACLS)
         await Topics(namespace).create("table", 1, TABLE, replication_factor=5)
         await Topics(namespace).create("compressed")

@@ -52,8 +52,8 @@ def command(*words):
 
 
 @contextlib.asynccontextmanager
-async def serving():
-    """Run a broker. Yields its namespace, a client and its address."""
+async def serving(*, with_acls=False):
+    """Run a broker. Yields its namespace, a client and its address. No ACL restricts that client."""
     port = free_port()
     settings = {
         "listeners": f"PLAINTEXT://127.0.0.1:{port}",
@@ -63,6 +63,8 @@ async def serving():
         "offsets.topic.num.partitions": 2,
         "group.initial.rebalance.delay.ms": 0,
     }
+    if with_acls:
+        settings |= {"authorizer.class.name": "StandardAuthorizer", "super.users": "User:ANONYMOUS"}
     async with (
         bookkeeper.open_namespace(cluster.NAMESPACE, replication=bookkeeper.Replication(2, 2, 2)) as namespace,
         Broker(namespace, BrokerConfiguration.from_mapping(settings)) as broker,

@@ -129,7 +129,7 @@ def check_stream():
 
 
 async def check_topics():
-    async with serving() as (namespace, kafka, _):
+    async with serving(with_acls=True) as (namespace, kafka, _):
         assert await Acls(namespace).read() == extended.ACLS
         assert await fetch_all(kafka, "compressed", 0) == dict(enumerate(extended.COMPRESSED))
         assert await fetch_all(kafka, "table", 0) == extended.survivors(1)
