@@ -26,6 +26,8 @@ from .operated import BATCH, CENTURY, command, fetch_all, serving, succeeded, wr
 
 MOVED, PARTLY_LOST = 0, 1  # ledger ids
 GZIP = 1
+DECLARED_FACTOR = Path("replication-factor")
+"""Recordings up to 0.7.0 lack this file, and declare 5."""
 HAS_PACKED_FENCES = "packedFencesThreshold" in bookkeeper.config.ServerConfiguration.model_fields
 PACKED = "packed"  # a bookie
 COMPRESSED = [KafkaRecord(b"text " * 100, b"key", 1_700_000_000_000), KafkaRecord(bytes(2_000_000), None, 1)]
@@ -93,7 +95,8 @@ async def wait_for_cleaner(batches):
 async def write_topics():
     async with serving(with_acls=True) as (namespace, kafka, _):
         await Acls(namespace).add(ACLS)
-        await Topics(namespace).create("table", 1, TABLE, replication_factor=5)
+        await Topics(namespace).create("table", 1, TABLE, replication_factor=3)  # a higher one needs as many bookies
+        DECLARED_FACTOR.write_text("3")
         await Topics(namespace).create("compressed")
         await succeeded(kafka, kafka.produce, "table", 0, encode_batch(BATCH))
         batch = encode_batch(COMPRESSED, flags=GZIP, body=gzip.compress(encode_records(COMPRESSED)))

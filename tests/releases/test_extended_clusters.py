@@ -134,6 +134,7 @@ async def check_topics():
         assert await fetch_all(kafka, "compressed", 0) == dict(enumerate(extended.COMPRESSED))
         assert await fetch_all(kafka, "table", 0) == extended.survivors(1)
         [topic] = (await kafka.call(None, "Metadata", topics=[{"name": "table"}]))["topics"]
-        assert len(topic["partitions"][0]["replica_nodes"]) == 5
+        declared = int(extended.DECLARED_FACTOR.read_text()) if extended.DECLARED_FACTOR.exists() else 5
+        assert len(topic["partitions"][0]["replica_nodes"]) == declared
         last = await succeeded(kafka, kafka.produce, "table", 0, encode_batch(BATCH))
     await extended.wait_for_cleaner(last["base_offset"] // len(BATCH) + 1)
