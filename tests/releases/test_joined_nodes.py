@@ -45,6 +45,8 @@ def test_only_committed_records_and_offsets_are_served(restores):
             if Path("reader.profile").exists():
                 check_later_formats(namespace)
             if Path("writer.profile").exists():
+                if restores:  # until then, the ACLs may be too old for a topic that is newer than the backup
+                    command("metadata", "resume-gc", "--conf", "conf/node.conf")
                 check_batches(consumer)
 
 
