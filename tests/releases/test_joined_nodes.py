@@ -12,7 +12,7 @@ from tests.support.programs import require
 from tests.support.tables import FORMATS, query, rows
 
 from . import joined
-from .archives import archives, case
+from .archives import CURRENT, archives, case
 from .cluster import ROOT
 from .joined import BATCHED, COMMITTED, JOIN
 from .operated import CENTURY, command
@@ -25,7 +25,7 @@ pytestmark = [
 
 
 @pytest.mark.parametrize("restores", [False, True])
-def test_only_committed_records_and_offsets_are_served(restores):
+def test_only_committed_records_and_offsets_are_served(archive, restores):
     require("etcd")
     if restores:
         shutil.rmtree("etcd")
@@ -45,7 +45,7 @@ def test_only_committed_records_and_offsets_are_served(restores):
             if Path("reader.profile").exists():
                 check_later_formats(namespace)
             if Path("writer.profile").exists():
-                if restores:  # until then, the ACLs may be too old for a topic that is newer than the backup
+                if restores and archive.parent != CURRENT:  # a backup older than a day keeps newer topics closed
                     command("metadata", "resume-gc", "--conf", "conf/node.conf")
                 check_batches(consumer)
 
