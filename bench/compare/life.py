@@ -29,6 +29,7 @@ SETTINGS = bookies.SETTINGS | {
     "flushInterval": 5000,
     "zkTimeout": 4000,  # our bookie waits twice this long before it deletes a ledger
     "localScrubRateLimit": 10**9,
+    "localScrubRateByBytes": 0,  # or the figure would include the idle work between reads
 }
 
 
