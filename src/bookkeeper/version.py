@@ -6,7 +6,7 @@ import and the command, which are both `bookkeeper`.
 
 from __future__ import annotations
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 DISTRIBUTION = "bookkeeper-ledger"
 """The name that pip knows."""

@@ -86,8 +86,7 @@ class Site:
         await machine.stop()
         machine.start(**self._variables[release])
         await machine.ready()
-        has_new_setting = "metadataBackupIntervalSec" in machine.output()  # the version changes only with a release
-        assert has_new_setting == (release == "new")
+        assert ("BookKeeper for Python 0.7.0" in machine.output()) == (release == "old")
 
     async def restart_nodes(self, release):
         async def is_healthy():
