@@ -17,8 +17,8 @@ from .record import ARCHIVES, DATA, RELEASES, SUFFIX
 CURRENT = Path("current")
 """Stands for a release's directory."""
 
-NEWEST = DATA / "f891ebe1"
-"""The release that users upgrade from, 0.7.0. Only its public surface is recorded."""
+NEWEST = DATA / "29f6cb87"
+"""The last release, 0.8.0. Only its public surface is recorded."""
 
 
 def is_older(archive):

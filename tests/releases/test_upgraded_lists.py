@@ -9,7 +9,7 @@ from bookkeeper.errors import ConfigurationError
 from bookkeeper.topics.upgrade import lists_of
 
 from . import cluster
-from .archives import CURRENT, NEWEST, archives, case, engine_of, is_older, upgrade
+from .archives import CURRENT, archives, case, engine_of, is_older, upgrade
 
 CASES = [
     case(each, long=is_older(each) or engine_of(each) not in (None, "db"))
@@ -35,8 +35,10 @@ async def accepts_changes():
 def test_the_upgrade_is_needed_and_keeps_every_row(archive, unpacked):
     before = asyncio.run(read_lists())
     assert before[0].value, "the archive has topics"
-    is_current = archive.parent == CURRENT or (archive.parent == NEWEST and archive.name.startswith("node"))
-    assert asyncio.run(accepts_changes()) == is_current  # the other recordings create their cluster as Java does
+    is_since_0_8_0 = archive.parent == CURRENT or archive.parent.name == "29f6cb87"
+    is_node_of_0_7_0 = archive.parent.name == "f891ebe1" and archive.name.startswith("node")
+    # The other recordings create their cluster as Java does, which left them with the old formats.
+    assert asyncio.run(accepts_changes()) == (is_since_0_8_0 or is_node_of_0_7_0)
     upgrade()
     after = asyncio.run(read_lists())
     assert [each.value for each in after] == [each.value for each in before]
