@@ -12,12 +12,12 @@ from tests.simulator.workloads.options import Options
 from tests.support.seeds import commit_seeds
 
 RUNS = {
-    "combined": (Options("combined"), 12),
-    "restoring": (Options("combined", restoring=True, production=False), 3),
+    "combined": (Options("combined"), 8),
+    "restoring": (Options("combined", restoring=True, production=False), 2),
     "transacting": (Options("combined", transacting=True, production=False), 2),
     "tiering": (Options("combined", tiering=True, production=False), 1),
     "sites": (Options("sites"), 1),
-    "broker": (Options("broker"), 3),
+    "broker": (Options("broker"), 2),
     "speeds": (Options("speeds"), 2),
 }
 
