@@ -96,6 +96,18 @@ def _pem_certificates(data: bytes) -> list[x509.Certificate]:
     return x509.load_pem_x509_certificates(data) if PEM_CERTIFICATE in data else []
 
 
+def _pem_key(data: bytes, password: str | None) -> PrivateKeyTypes:
+    if not password or b"ENCRYPTED" not in data:
+        return serialization.load_pem_private_key(data, None)
+    try:
+        return serialization.load_pem_private_key(data, password.encode())
+    except ValueError as error:
+        # One wrong password in 256 decrypts to valid padding, and the library then blames the file's format.
+        raise ValueError(
+            f"the password is wrong, or the encrypted key is damaged or of an unsupported kind ({error})"
+        ) from None
+
+
 def _pkcs12(data: bytes, password: str | None) -> tuple[PrivateKeyTypes | None, list[x509.Certificate]]:
     if not data.startswith(b"\x30"):
         raise ValueError("it is not in PEM, PKCS12 or JKS format")
@@ -137,8 +149,7 @@ def _key_entry(data: bytes, password: str | None) -> tuple[PrivateKeyTypes | Non
         return stored_key, _chain_of(certificates)
     if b"PRIVATE KEY-----" not in data:
         return None, []
-    secret = password.encode() if password and b"ENCRYPTED" in data else None
-    return serialization.load_pem_private_key(data, secret), _pem_certificates(data)
+    return _pem_key(data, password), _pem_certificates(data)
 
 
 def load_identity(path: str, password: str | None, certificate_path: str | None = None) -> Identity:

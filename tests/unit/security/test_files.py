@@ -7,7 +7,13 @@ from pathlib import Path
 
 import pytest
 from cryptography import x509
-from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, PrivateFormat, pkcs12
+from cryptography.hazmat.primitives.serialization import (
+    BestAvailableEncryption,
+    Encoding,
+    PrivateFormat,
+    load_pem_private_key,
+    pkcs12,
+)
 
 from bookkeeper.errors import ConfigurationError, UnauthorizedError
 from bookkeeper.protocol import messages as m
@@ -53,7 +59,7 @@ def test_pem_and_pkcs12_hold_the_same_identity(pki, tmp_path):
     assert load_identity(issued.combined, None, pki.issue("b").certificate).chain == plain.chain
     for arguments, problem in [
         ((issued.pkcs12, "wrong"), "password is wrong"),
-        ((str(encrypted), "wrong"), "(?i)password|decrypt"),
+        ((str(encrypted), "wrong"), "password is wrong"),
         ((str(encrypted), None), "encrypted"),
         ((issued.key, None), "no certificate"),
         ((issued.key, None, pki.ca), "does not match"),
@@ -62,6 +68,21 @@ def test_pem_and_pkcs12_hold_the_same_identity(pki, tmp_path):
     ]:
         with pytest.raises(ConfigurationError, match=problem):
             load_identity(*arguments)
+
+
+def test_a_wrong_password_that_decrypts_to_valid_padding_is_called_wrong(pki, tmp_path):
+    key = load_pem_private_key(Path(pki.issue("a").key).read_bytes(), None)
+    encrypted = tmp_path / "encrypted.pem"
+    encrypted.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"right")))
+
+    def passes_the_padding_check(password):
+        with pytest.raises(ValueError) as raised:
+            load_pem_private_key(encrypted.read_bytes(), password.encode())
+        return "Incorrect password" not in str(raised.value)
+
+    wrong = next(filter(passes_the_padding_check, map(str, range(10_000))))
+    with pytest.raises(ConfigurationError, match="password is wrong"):
+        load_identity(str(encrypted), wrong)
 
 
 def test_jks_from_keytool(pki):
