@@ -18,6 +18,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from packaging.requirements import Requirement
+
 from tests.support.programs import require, unavailable
 
 ROOT = Path(__file__).parents[2]
@@ -131,12 +133,22 @@ def debian_root(*packages: str) -> Path:
     return cached("root", (SUITE, sorted(packages)), build)
 
 
+def _requirements(project: dict, extras: list[str]) -> Iterator[str]:
+    """Yield the other packages that these extras require. An extra may include more extras of the project."""
+    for extra in extras:
+        for text in project["optional-dependencies"][extra]:
+            requirement = Requirement(text)
+            if requirement.name == project["name"]:
+                yield from _requirements(project, sorted(requirement.extras))
+            else:
+                yield text
+
+
 def wheels() -> Path:
     """Return a directory with all that `pip install '.[zookeeper,etcd,broker,s3]'` needs in a Debian root."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
-    extras = project["project"]["optional-dependencies"]
     needs = project["build-system"]["requires"] + project["project"]["dependencies"]
-    needs += extras["zookeeper"] + extras["etcd"] + extras["broker"] + extras["s3"]
+    needs += _requirements(project["project"], ["zookeeper", "etcd", "broker", "s3"])
     constraints = ROOT / "constraints.txt"
 
     def build(path: Path) -> None:
