@@ -12,6 +12,7 @@ import os
 import shutil
 import subprocess
 import sys
+import tempfile
 import time
 import tomllib
 from collections.abc import Callable, Iterator
@@ -20,6 +21,7 @@ from pathlib import Path
 
 from packaging.requirements import Requirement
 
+from tests.releases.record import PREVIOUS
 from tests.support.programs import require, unavailable
 
 ROOT = Path(__file__).parents[2]
@@ -136,7 +138,7 @@ def debian_root(*packages: str) -> Path:
 def _requirements(project: dict, extras: list[str]) -> Iterator[str]:
     """Yield the other packages that these extras require. An extra may include more extras of the project."""
     for extra in extras:
-        for text in project["optional-dependencies"][extra]:
+        for text in project["optional-dependencies"].get(extra, ()):
             requirement = Requirement(text)
             if requirement.name == project["name"]:
                 yield from _requirements(project, sorted(requirement.extras))
@@ -144,18 +146,35 @@ def _requirements(project: dict, extras: list[str]) -> Iterator[str]:
                 yield text
 
 
+def _needs(pyproject: str) -> list[str]:
+    tables = tomllib.loads(pyproject)
+    extras = _requirements(tables["project"], ["zookeeper", "etcd", "broker", "s3"])
+    return [*tables["build-system"]["requires"], *tables["project"]["dependencies"], *extras]
+
+
+def _in_debian_root(requirements: list[str]) -> list[str]:
+    """Evaluate the markers, because pip does so for its own Python even if it downloads for another."""
+    python = {"python_version": PYTHON_VERSION, "python_full_version": f"{PYTHON_VERSION}.0"}
+    parsed = [Requirement(text) for text in requirements]
+    return sorted(
+        {f"{each.name}{each.specifier}" for each in parsed if not each.marker or each.marker.evaluate(python)}
+    )
+
+
 def wheels() -> Path:
-    """Return a directory with all that `pip install '.[zookeeper,etcd,broker,s3]'` needs in a Debian root."""
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())
-    needs = project["build-system"]["requires"] + project["project"]["dependencies"]
-    needs += _requirements(project["project"], ["zookeeper", "etcd", "broker", "s3"])
-    constraints = ROOT / "constraints.txt"
+    """Return a directory with all that the servers of this and the previous release need in a Debian root."""
+    previous = execute("git", "show", f"{PREVIOUS}:pyproject.toml", cwd=ROOT)
+    needs = _in_debian_root(_needs((ROOT / "pyproject.toml").read_text()) + _needs(previous))
+    lines = (ROOT / "constraints.txt").read_text().splitlines()
+    pins = _in_debian_root([line for line in lines if not line.startswith("#")])
 
     def build(path: Path) -> None:
-        options = ["--python-version", PYTHON_VERSION, "--only-binary", ":all:", "--constraint", constraints]
-        _download(sys.executable, "-m", "pip", "download", *options, "--dest", path, *needs, target=path)
+        with tempfile.NamedTemporaryFile() as constraints:
+            Path(constraints.name).write_text("\n".join(pins))
+            options = ["--python-version", PYTHON_VERSION, "--only-binary", ":all:", "--constraint", constraints.name]
+            _download(sys.executable, "-m", "pip", "download", *options, "--dest", path, *needs, target=path)
 
-    return cached("wheels", (PYTHON_VERSION, needs, constraints.read_text()), build)
+    return cached("wheels", (PYTHON_VERSION, needs, pins), build)
 
 
 def source_files(*paths: str) -> list[str]:
