@@ -30,7 +30,7 @@ result = list(map(tuple, spark.read.schema(rows.select(columns).schema).parquet(
 """
 KILLED = """
 import os, signal, pytest
-from bookkeeper.tables import layout
+from bookkeeper.tables.storage import layout
 from tests.tables import crashes
 layout.MAX_SMALL_FILES = 4
 crashes.Crash.__init__ = lambda _: os.kill(os.getpid(), signal.SIGKILL)
