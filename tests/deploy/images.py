@@ -7,14 +7,18 @@ import os
 import shutil
 from pathlib import Path
 
+from tests.releases.record import PREVIOUS
 from tests.support import newest_etcd
 
-from .cache import ROOT, cached, debian_root, source_files, wheels
+from .cache import ROOT, cached, debian_root, execute, source_files, wheels
 from .manual import block
 from .sandbox import Sandbox, sandbox
 
 IMAGE = "localhost/bookkeeper-ledger:test"
 """The name in the archive of `project_image`."""
+
+PREVIOUS_IMAGE = "localhost/bookkeeper-ledger:previous"
+"""The name in the archive of `previous_image`."""
 
 SLIM = ("python3", "python-is-python3", "passwd")
 FULL = (*SLIM, "python3-venv", "python3-dev", "gcc", "libc6-dev")
@@ -56,13 +60,34 @@ def project_image() -> Path:
 
     def build(path: Path) -> None:
         with sandbox() as box:
-            start_docker(box)
-            import_base_images(box)
-            box.run(command, BUILD_SECONDS)
-            box.run(f"docker tag bookkeeper-ledger {IMAGE}; docker save --output /image.tar {IMAGE}")
-            shutil.copyfile(box.root / "image.tar", path)
+            _build_image(box, command, IMAGE, path)
 
     return cached("image", (command, FULL, digests), build)
+
+
+def previous_image() -> Path:
+    """Return an archive of the previous release's image. It is uncompiled, and has today's dependencies."""
+    command = """
+        tar --extract --no-same-owner --directory / --file /previous.tar
+        cp constraints.txt /previous
+        cd /previous
+        docker build --build-arg BOOKKEEPER_COMPILED=0 -f deploy/Dockerfile -t bookkeeper-ledger .
+    """
+
+    def build(path: Path) -> None:
+        with sandbox() as box:
+            execute("git", "archive", "--prefix=previous/", "--output", box.root / "previous.tar", PREVIOUS, cwd=ROOT)
+            _build_image(box, command, PREVIOUS_IMAGE, path)
+
+    return cached("previous-image", (command, FULL, PREVIOUS, wheels()), build)
+
+
+def _build_image(box: Sandbox, command: str, name: str, archive: Path) -> None:
+    start_docker(box)
+    import_base_images(box)
+    box.run(command, BUILD_SECONDS)
+    box.run(f"docker tag bookkeeper-ledger {name}; docker save --output /image.tar {name}")
+    shutil.copyfile(box.root / "image.tar", archive)
 
 
 def load_project_image(box: Sandbox) -> None:

@@ -163,8 +163,9 @@ class Cluster:
         box.write(f"{HOME}/Corefile", COREFILE)
         box.start("coredns", f"coredns -conf {HOME}/Corefile")
 
-    def start_nodes(self, image: Path) -> None:
-        """Start the nodes, each in its own zone, with an image archive loaded."""
+    def start_nodes(self, *images: Path) -> None:
+        """Start the nodes, each in its own zone, with these image archives loaded."""
+        archives = " ".join(map(str, images))
         box = self.box
         box.run(MAKE_PAUSE_IMAGE)
         box.write(f"{HOME}/containerd.toml", CONTAINERD)
@@ -174,7 +175,7 @@ class Cluster:
         for number, node in enumerate(NODES):
             address = f"10.244.0.{10 + number}"
             box.run(f"ip address add {address}/16 dev pods")
-            box.start(node, f"unshare --mount --propagation slave bash {HOME}/node.sh {node} {address} {image}")
+            box.start(node, f"unshare --mount --propagation slave bash {HOME}/node.sh {node} {address} '{archives}'")
         for number, node in enumerate(NODES):
             box.wait(f"kubectl wait --for condition=Ready node/{node} --timeout 20s")
             box.run(f"kubectl label node {node} {ZONE}=zone-{number}")
@@ -268,11 +269,11 @@ class Cluster:
 
 
 @contextmanager
-def kubernetes(image: Path) -> Iterator[Cluster]:
+def kubernetes(*images: Path) -> Iterator[Cluster]:
     programs = conda(f"kubernetes-server={VERSION}", f"kubernetes-client={VERSION}", "coredns")
     with sandbox() as box:
         box.environ |= {"KUBECONFIG": KUBECONFIG, "PATH": f"{programs}:{box.environ['PATH']}"}
         cluster = Cluster(box)
         cluster.start_control_plane()
-        cluster.start_nodes(image)
+        cluster.start_nodes(*images)
         yield cluster

@@ -7,16 +7,15 @@ from contextlib import contextmanager
 
 import pytest
 
+from tests.releases.record import PREVIOUS
+
 from .cache import ROOT, conda
-from .images import IMAGE, project_image
+from .images import IMAGE, PREVIOUS_IMAGE, previous_image, project_image
 from .kubernetes import NEXT_IMAGE, NODES, kubernetes
 from .manual import block
 from .producer import Load
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
-
-RELEASED = "ae37a9b8"
-"""Version 0.7.0."""
 
 CHART = "deploy/helm/bookkeeper"
 BROKERS = "bk-broker:9092"
@@ -75,11 +74,11 @@ class Release:
         assert code, output
         return output
 
-    def install(self, chart=CHART, values="", access=ACCEPTED):
+    def install(self, chart=CHART, values="", access=ACCEPTED, image=IMAGE):
         self.cluster.add_volumes("10Gi", "20Gi", "100Gi")
         self.follow("create secret", {" --from-file=ca.crt --from-file=tls.crt --from-file=tls.key": ""})
         options = f"{chart} --timeout 15m --set {SMALL_REQUESTS},{TIMES} {values}"
-        self.follow("helm install", {CHART: options, "YOUR_IMAGE": IMAGE, SECURED: access})
+        self.follow("helm install", {CHART: options, "YOUR_IMAGE": image, SECURED: access})
         self.wait_healthy()
         self._ledgers = self._python(WRITE_LEDGERS)
 
@@ -133,7 +132,7 @@ class Release:
 
 @pytest.fixture(scope="module")
 def cluster():
-    with kubernetes(project_image()) as cluster:
+    with kubernetes(project_image(), previous_image()) as cluster:
         yield cluster
 
 
@@ -218,10 +217,10 @@ def check_restoring_metadata(release):
 
 def test_helm_3_upgrades_the_released_chart_to_larger_pods(release):
     release.use_helm(3)
-    archive = subprocess.check_output(["git", "archive", f"{RELEASED}:{CHART}"], cwd=ROOT)
+    archive = subprocess.check_output(["git", "archive", f"{PREVIOUS}:{CHART}"], cwd=ROOT)
     (release.box.root / "released.tar").write_bytes(archive)
     release.box.run("mkdir -p /released; tar --extract --file /released.tar --directory /released")
-    release.install("/released", access="--set backup.enabled=true")
+    release.install("/released", access="--set backup.enabled=true", image=PREVIOUS_IMAGE)
     ensembles, old_pods = release.ensembles(), release.pod_ids()
     for values in "--reuse-values", f"--set image={IMAGE}":
         assert "cannot take over" in release.refused(f"helm upgrade bk {CHART}-cluster {values}")
