@@ -53,7 +53,7 @@ HostArgument = Annotated[str, typer.Argument(metavar="HOST", help="The machine's
 @app.command("create")
 def create_command(
     hosts: Annotated[
-        list[str], typer.Argument(metavar="HOST...", help="The machines' names or IPv4 addresses, with this one first.")
+        list[str], typer.Argument(metavar="HOST", help="The machines' names or IPv4 addresses, with this one first.")
     ],
     site: SiteOptions,
     directory: DirOption = DEFAULT_DIRECTORY,
@@ -92,7 +92,7 @@ def create_command(
 def install_command(
     join: Annotated[Path, typer.Argument(metavar="FILE", help="This machine's join file.")],
     options: Annotated[
-        list[str] | None, typer.Argument(metavar="[-- OPTION...]", help="Further options of `bookkeeper node`.")
+        list[str] | None, typer.Argument(metavar="-- OPTION", help="Further options of `bookkeeper node`.")
     ] = None,
     broker: Annotated[bool, typer.Option("--broker", help="Also run a broker for Kafka clients.")] = False,
     disable_etcd: Annotated[
@@ -150,7 +150,7 @@ def invite_command(host: HostArgument, join: JoinOption, out: OutOption = Path()
 @app.command("move")
 def move_command(
     pairs: Annotated[
-        list[str], typer.Argument(metavar="HOST=ADDRESS...", help="A machine, and its new host name or IPv4 address.")
+        list[str], typer.Argument(metavar="HOST=ADDRESS", help="A machine, and its new host name or IPv4 address.")
     ],
     join: JoinOption,
     directory: DirOption = DEFAULT_DIRECTORY,

@@ -82,7 +82,10 @@ def check(
     if as_json:
         print_json({**asdict(report), "valid": report.is_valid, "safe_for_java": report.is_safe_for_java})
     else:
-        _print(report, "broker" if properties else "node" if _is_node_conf(sources) else "bookie")
+        server = "broker" if properties else "node" if _is_node_conf(sources) else "bookie"
+        _print(report, server)
+        if server == "bookie" or java:
+            _print_java_verdict(report)
     if not report.is_valid or (java and not report.is_safe_for_java):
         raise typer.Exit(EXIT_ERROR)
 
@@ -132,9 +135,10 @@ def _print(report: Report, server: str) -> None:
         rows = [(key, each.value, each.source) for key, each in report.settings.items()]
         print_table(None, ("Setting", "Value", "Source"), rows)
         console.print()
+    no_engine = None if report.has_data else "none"  # with --instances, the data is in subdirectories
     facts = {
         "Bookie id": report.bookie_id,
-        "Engine on disk": report.engine and (report.engine_on_disk or "none"),
+        "Engine on disk": report.engine and (report.engine_on_disk or no_engine),
         "Engine": report.engine and f"{report.engine} (Java would use {report.java_engine})",
         "No effect here": ", ".join(report.ignored),
         "Ignored by Java": ", ".join(report.ignored_by_java),
@@ -149,7 +153,9 @@ def _print(report: Report, server: str) -> None:
     print_line("The settings are valid." if report.is_valid else f"The {server} would not start.")
     if server == "broker":
         print_line("Only the broker was checked. To check a bookie, omit --properties.")
-        return
+
+
+def _print_java_verdict(report: Report) -> None:
     if report.java_obstacles:
         print_line("\n".join(["Going back to Java is NOT safe:", *(f"  - {text}" for text in report.java_obstacles)]))
     elif not report.errors and not report.has_data:
@@ -169,7 +175,7 @@ class ChangeOptions:
 
 @app.command("set")
 def set_(
-    settings: Annotated[list[str], typer.Argument(metavar="KEY=VALUE...", help="Such as logLevel=DEBUG.")],
+    settings: Annotated[list[str], typer.Argument(metavar="KEY=VALUE", help="Such as logLevel=DEBUG.")],
     cluster: ClusterOptions,
     options: ChangeOptions,
     as_json: JsonOption = False,
@@ -188,7 +194,7 @@ def set_(
 
 @app.command()
 def reset(
-    keys: Annotated[list[str], typer.Argument(metavar="KEY...", help="Settings that `config set` has changed.")],
+    keys: Annotated[list[str], typer.Argument(metavar="KEY", help="Settings that `config set` has changed.")],
     cluster: ClusterOptions,
     options: ChangeOptions,
     as_json: JsonOption = False,

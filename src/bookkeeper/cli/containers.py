@@ -21,7 +21,7 @@ ETCD_PORT = 2379
 
 def prepare_container(
     founders: Annotated[
-        list[str], typer.Argument(metavar="FOUNDER...", help="The cluster's first hosts, the same in every container.")
+        list[str], typer.Argument(metavar="FOUNDER", help="The cluster's first hosts, the same in every container.")
     ],
     host: Annotated[str, typer.Option("--host", metavar="HOST", help="The name by which others reach this container.")],
     site: SiteOptions,

@@ -31,7 +31,7 @@ SHOWN_RANGES = 5
 
 LedgersArgument = Annotated[
     list[int] | None,
-    typer.Argument(metavar="[LEDGER]...", help="Check only these ledgers, and read all of their entries."),
+    typer.Argument(metavar="LEDGER", help="Check only these ledgers, and read all of their entries."),
 ]
 
 

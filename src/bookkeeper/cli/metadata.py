@@ -79,7 +79,7 @@ def upgrade_command(
     Run it again after an interruption. A new cluster does not need it.
     """
     uri = cluster.target()
-    confirm(f"Switch {uri} to formats that earlier releases cannot read?", force)
+    confirm(f"Switch {uri} to formats that 0.6.0 and earlier releases cannot read?", force)
     for path in administer(cluster, lambda admin: admin.cluster.upgrade(namespaces=namespaces or ()), Access.ADMIN):
         print_line(f"converted namespace {path}")
     print_line(f"{uri} has this release's formats")

@@ -261,7 +261,7 @@ def subscribers(
 def enable_compaction(
     at: NamespaceOptions,
     names: Annotated[
-        list[str] | None, typer.Argument(metavar="[TOPIC]...", help="Default: all topics that wait for it.")
+        list[str] | None, typer.Argument(metavar="TOPIC", help="Default: all topics that wait for it.")
     ] = None,
     force: ForceOption = False,
 ) -> None:

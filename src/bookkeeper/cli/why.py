@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 def why(
     ledger_id: Annotated[int, typer.Argument(metavar="LEDGER", min=0, help="Ledger id.")],
     cluster: ClusterOptions,
-    entry_id: Annotated[int | None, typer.Argument(metavar="[ENTRY]", min=0, help="Default: the last entry.")] = None,
+    entry_id: Annotated[int | None, typer.Argument(metavar="ENTRY", min=0, help="Default: the last entry.")] = None,
     as_json: JsonOption = False,
 ) -> None:
     """Explain why an entry can or cannot be read, with the state of each copy and a remedy. Changes nothing.

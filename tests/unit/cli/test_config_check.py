@@ -243,6 +243,18 @@ def test_the_files_of_a_node_of_the_last_release_show_what_will_change():
     assert ("--status-address" in result.stdout, "autoRecoveryDaemonEnabled" in result.stdout) == (True, False)
 
 
+def test_a_node_with_data_is_not_called_empty_and_is_judged_for_java_only_on_request():
+    for root in ("j", "l"):
+        Path(root, "instance-1").mkdir()
+        Path(root, "current").rename(f"{root}/instance-1/current")
+    Path("node.conf").write_text(f"{NODE_HEADER}\n{NO_STORE}{DB}{BASE}")
+    words = ["config", "check", "--conf", "node.conf"]
+    output = CliRunner().invoke(app, words, catch_exceptions=False).stdout
+    assert output.endswith("The settings are valid.\n")
+    assert "Engine on disk" not in output
+    assert "Java is NOT safe" in CliRunner().invoke(app, [*words, "--java"], catch_exceptions=False).stdout
+
+
 def test_unnamed_directories_fail_the_check():
     Path("bk.conf").write_text(BASE.replace("ledgerDirectories=l", ""))
     result = CliRunner().invoke(app, ["config", "check", "--conf", "bk.conf"], catch_exceptions=False)

@@ -34,7 +34,7 @@ from .common import NamespaceOptions, compaction_json, compaction_text, ledger_t
 def verify(
     at: NamespaceOptions,
     names: Annotated[
-        list[str] | None, typer.Argument(metavar="[STREAM]...", help="Streams or topics. Default: all.")
+        list[str] | None, typer.Argument(metavar="STREAM", help="Streams or topics. Default: all.")
     ] = None,
     as_json: JsonOption = False,
 ) -> None:

@@ -150,7 +150,7 @@ def _quantity(name: str, text: str) -> float | None:
 def policy(
     at: NamespaceOptions,
     changes: Changes,
-    name: Annotated[str | None, typer.Argument(metavar="[STREAM]", help="Stream name. Omit it with --default.")] = None,
+    name: Annotated[str | None, typer.Argument(metavar="STREAM", help="Stream name. Omit it with --default.")] = None,
     default: Annotated[bool, typer.Option("--default", help="Use the namespace's default policy instead.")] = False,
     reset: Annotated[bool, typer.Option("--reset", help="First remove the stored policy, except the codec.")] = False,
     as_json: JsonOption = False,
