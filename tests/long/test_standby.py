@@ -21,8 +21,12 @@ PAGE = page("operate/standby.md")
 GRANT_ON_PRIMARY, GRANT_ON_STANDBY, START, CHECK_LAG, CHECK_GROUP = (script for script, _ in steps(PAGE))
 INTERVALS = "refresh.topics", "refresh.groups", "sync.topic.configs", "emit.checkpoints", "sync.group.offsets"
 PARTITIONS = range(3)
-ABORTED, CONSUMED, TOTAL = 150, 300, 600
-"""Records in each partition of `orders`. The aborted ones come first, so an untranslated offset would skip as many."""
+ABORTED, CONSUMED, TOTAL = 150, 150, 200
+"""Records in each partition of `orders`. The aborted ones come first, so an untranslated offset would skip as many.
+
+MirrorMaker records a pair of offsets for every 100 records, and drops pairs while ten are in flight. With more records,
+a partition could lack a pair before the group's offset, which would then never be translated.
+"""
 
 LARGE = "x" * 2_000_000
 
