@@ -138,7 +138,7 @@ def test_the_manuals_database_becomes_tables_that_spark_sql_reads(cluster, pipel
         assert f"{orders.table} has" in result.stdout, result.output
     reading = textwrap.dedent(re.search(r"<<'END'\n(.*?) +END\n", page, re.DOTALL)[1])
     exec(reading, names := {})
-    assert names["orders"].num_rows == len(each["rows"])
+    assert_same_rows(names["orders"], each["rows"])
     with spark_sql(tmp_path) as sql:
         for setting in re.findall(r"--conf (spark.sql.catalog\S+)", page):
             sql(f"set {setting}")
