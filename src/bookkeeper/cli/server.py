@@ -9,7 +9,7 @@ import logging
 import os
 import signal
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn
@@ -43,6 +43,9 @@ log = logging.getLogger(__name__)
 
 OnAutoRecovery = Callable[[Any], None]
 """A callback that receives the autorecovery service each time it starts in this process."""
+
+Service = Callable[[], Coroutine[Any, Any, None]]
+"""Runs beside a bookie that has started, until it is cancelled."""
 
 
 def _overrides(key: str, long: str, short: str) -> Any:
@@ -274,6 +277,9 @@ async def _run(
 ) -> ExitCode:
     """Run a bookie until it fails or is stopped, even during startup. Raises the errors of `Bookie.start`."""
     asyncio.get_running_loop().set_exception_handler(server.on_loop_error)
+    # Imports block the event loop, so they must end before the bookie has a session and clients.
+    recover = _load_autorecovery(runtime, server, config, on_autorecovery)
+    back_up = _load_backups(runtime, server, config)
     requested = runtime.spawn(stop.wait(), name="asked to stop")
     starting = runtime.spawn(_start(runtime, server, config, settings_file), name="start")
     await asyncio.wait([requested, starting], return_when=asyncio.FIRST_COMPLETED)
@@ -286,8 +292,8 @@ async def _run(
         return ExitCode.OK
     finally:
         requested.cancel()
-    recovery = _start_autorecovery(runtime, server, config, on_autorecovery)
-    backups = _start_backups(runtime, server, config)
+    recovery = runtime.spawn(recover(), name="autorecovery") if recover else None
+    backups = runtime.spawn(back_up(), name="backups") if back_up else None
     print_ready(f"bookie {server.bookie_id} serves")
     ended = runtime.spawn(server.wait_stopped(), name="end")
     requested = runtime.spawn(stop.wait(), name="asked to stop")
@@ -326,10 +332,10 @@ async def _start(
         log.error("cannot update %s: %s", engine_marker.ENGINE_MARKER, error)
 
 
-def _start_autorecovery(
+def _load_autorecovery(
     runtime: Runtime, server: Bookie, config: ServerConfiguration, on_autorecovery: OnAutoRecovery
-) -> asyncio.Task[None] | None:
-    """Start autorecovery in the bookie's process, unless it is turned off."""
+) -> Service | None:
+    """Return the autorecovery of the bookie's process, or None if it is turned off."""
     if config.autoRecoveryDaemonEnabled is False:
         return None
     from ..autorecovery.daemon import run_autorecovery
@@ -342,18 +348,21 @@ def _start_autorecovery(
             log.info("starting autorecovery, because Java's does not run")
         await run_autorecovery(runtime, config, server.bookie_id, on_autorecovery, recovery_points(config))
 
-    return runtime.spawn(run(), name="autorecovery")
+    return run
 
 
-def _start_backups(runtime: Runtime, server: Bookie, config: ServerConfiguration) -> asyncio.Task[None] | None:
-    """Start the rotating metadata backups, unless they are turned off."""
+def _load_backups(runtime: Runtime, server: Bookie, config: ServerConfiguration) -> Service | None:
+    """Return the service that takes rotating metadata backups, or None if they are turned off."""
     if not config.metadataBackupIntervalSec:
         return None
     from ..administration.backup.standby import back_up_unless_others_do
 
-    working = [root for root in config.ledgerDirectories if root not in server.substitutes]
-    ledger_root = os.path.abspath((working or server.directories.ledger)[0])
-    return runtime.spawn(back_up_unless_others_do(runtime, config, server.metadata, ledger_root), name="backups")
+    async def run() -> None:
+        working = [root for root in config.ledgerDirectories if root not in server.substitutes]
+        ledger_root = os.path.abspath((working or server.directories.ledger)[0])
+        await back_up_unless_others_do(runtime, config, server.metadata, ledger_root)
+
+    return run
 
 
 def _listen_to_signals(stop: asyncio.Event) -> None:

@@ -68,6 +68,30 @@ run(main)
     assert modules_after(program) & STORAGE == set()
 
 
+def test_a_bookie_loads_its_services_before_it_registers(tmp_path) -> None:
+    """An import blocks the event loop, so a later one would delay requests and the renewal of the session."""
+    program = """
+import asyncio, os
+from bookkeeper.bookie.bookie import Bookie
+from bookkeeper.cli import server
+from bookkeeper.config import ServerConfiguration
+from bookkeeper.runtime.real import run
+
+class ExitingBookie(Bookie):
+    async def start(self):
+        print(*sys.modules, flush=True)
+        os._exit(0)
+
+async def main(runtime):
+    config = ServerConfiguration(journalDirectories=sys.argv[1], ledgerDirectories=sys.argv[1])
+    await server._run(runtime, ExitingBookie(runtime, config), config, {}, lambda _: None, asyncio.Event())
+
+run(main)
+"""
+    loaded = modules_after(program, str(tmp_path))
+    assert {"bookkeeper.autorecovery.daemon", "bookkeeper.administration.backup.standby"} <= loaded
+
+
 def test_the_unwanted_modules_exist() -> None:
     unwanted = STORAGE | STREAMS | DOCTOR | BROKER | REPAIR
     assert unwanted <= modules_after(f"import {', '.join(unwanted)}")
