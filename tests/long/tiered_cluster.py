@@ -255,17 +255,27 @@ def list_offsets(site, topic, which):
     return [found[each].offset for each in partitions]
 
 
+async def completed_records(site, topic):
+    """Return the number of records in the completed segments of each partition."""
+    async with bookkeeper.open_namespace("/streams", profile=site.profile) as namespace:
+        return [(await namespace.info(f"{topic}/{number}")).records for number in range(PARTITIONS[topic])]
+
+
 async def check_offsets(site):
     """`clicks` has no transactions, so its offsets count its records."""
     await site.run("tier flush")
-    async with bookkeeper.open_namespace("/streams", profile=site.profile) as namespace:
-        completed = [(await namespace.info(f"clicks/{number}")).records for number in range(PARTITIONS["clicks"])]
+    completed = await completed_records(site, "clicks")
     assert all(completed)
     assert list_offsets(site, "clicks", LATEST_TIERED) == [count - 1 for count in completed]
     assert list_offsets(site, "clicks", EARLIEST_LOCAL) == [0, 0, 0], "evictions for lack of space do not count"
+
+    async def are_all_due():
+        """Count again, because the new limit also completes a segment that has been open for ten minutes."""
+        return list_offsets(site, "clicks", EARLIEST_LOCAL) == await completed_records(site, "clicks")
+
     await site.run("topic alter clicks --config local.retention.ms=1000")
-    await until(lambda: list_offsets(site, "clicks", EARLIEST_LOCAL) == completed, "the local retention", interval=2)
-    site.note(f"the earliest local offsets are {completed}, just after the latest tiered ones")
+    await until(are_all_due, "the local retention", interval=2)
+    site.note("the earliest local offsets follow the completed segments")
 
 
 async def keep_history(site, size):
