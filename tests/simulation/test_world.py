@@ -7,6 +7,7 @@ import random
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 
 import pytest
 
@@ -102,6 +103,29 @@ def exchange(seed: int) -> tuple[str, bytes, int]:
 
     data = world.run(main())
     return world.loop.trace_hash(), data, world.loop.steps
+
+
+def test_a_task_group_cancels_its_tasks_in_the_same_order_in_every_run() -> None:
+    """SR-5. The tasks of all runs stay referenced, so that their addresses differ."""
+
+    async def wait(cancelled):
+        try:
+            await asyncio.Event().wait()
+        finally:
+            cancelled.append(asyncio.current_task())
+
+    async def time_out():
+        cancelled = []
+        with suppress(TimeoutError):
+            async with asyncio.timeout(1), asyncio.TaskGroup() as group:
+                for number in range(50):
+                    group.create_task(wait(cancelled), name=str(number))
+        return cancelled
+
+    runs = [World(1).loop.run_until_complete(time_out()) for _ in range(2)]
+    first, second = ([task.get_name() for task in run] for run in runs)
+    assert len(first) == 50
+    assert first == second
 
 
 def test_bytes_arrive_once_and_in_order() -> None:

@@ -20,6 +20,7 @@ import contextvars
 import gc
 import hashlib
 import heapq
+import itertools
 import logging
 import math
 import random
@@ -28,8 +29,9 @@ import warnings
 import zlib
 from asyncio import base_events, events
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine, Iterator
 from enum import Enum
+from functools import partial
 from typing import Any, Protocol, TypeVar
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -80,6 +82,22 @@ class Runaway(RuntimeError):
     """The run exceeded its limit of callbacks, which indicates a busy loop."""
 
 
+class NumberedTask(asyncio.Task[Any]):
+    """A task whose hash is its number in the run, instead of its address.
+
+    `TaskGroup` and `asyncio.wait` keep tasks in sets, whose order would otherwise differ between runs (SR-5).
+    """
+
+    def __init__(
+        self, numbers: Iterator[int], loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Any], **options: Any
+    ) -> None:
+        self._number = next(numbers)
+        super().__init__(work, loop=loop, **options)
+
+    def __hash__(self) -> int:
+        return self._number
+
+
 class SimulatedLoop(base_events.BaseEventLoop):
     """The virtual-time event loop of one simulation run. It is not thread-safe."""
 
@@ -88,6 +106,7 @@ class SimulatedLoop(base_events.BaseEventLoop):
 
     def __init__(self, order: random.Random) -> None:
         super().__init__()
+        self.set_task_factory(partial(NumberedTask, itertools.count()))
         self._virtual_now = 0.0
         self._order = order
         self._hash = hashlib.blake2b(digest_size=16)
