@@ -47,7 +47,9 @@ from .policies.quorums import min_quorums_in
 from .policies.writing import WritePolicy
 from .producer_state import StoredProducers
 from .reading.history import History
+from .reading.queries import may_hold_records
 from .reading.segment_list import after, retained
+from .reading.starts import EARLIEST
 from .retention.choice import OffloadedFiles, RetentionMode, RetentionPolicy
 from .retention.offloaded import OffloadIndex
 from .retention.policies import COMPACTION, StreamPolicy
@@ -57,7 +59,7 @@ from .segments.named import NamedSegments
 from .segments.orphans import GRACE_SECONDS
 from .segments.recovery import recover_stream
 from .segments.tags import check_position
-from .segments.windows import NEWEST
+from .segments.windows import NEWEST, omits_older
 from .settings import policy_of, schema_in
 from .writing.writer import StreamWriter, open_writer
 
@@ -396,11 +398,21 @@ class Stream:
     async def overtaken(self, before: DLSN) -> list[str]:
         """Return the subscribers that have not read all records that a truncation would hide."""
         stored = await StoredSubscribers(self.context.tree, self.paths).positions()
-        if behind := {name: at for name, at in stored.items() if at is None or at < before}:
-            kept = retained(await self.history.near(DLSN(max(before.segment - 1, 0), 0, 0), ahead=1))
-            if ends := [min(each.end, before) for each in kept if each.completed and each.first < before]:
-                return sorted(name for name, at in behind.items() if at is None or at < ends[-1])
-        return []
+        behind = {name: at or EARLIEST for name, at in stored.items() if at is None or at < before}
+        if not behind:
+            return []
+        nearby = await self.history.near(DLSN(max(before.segment - 1, 0), 0, 0), ahead=1)
+        hidden = [each for each in retained(nearby) if each.completed and each.first < before]
+        if not hidden:
+            return []
+
+        async def has_unread(at: DLSN) -> bool:
+            for segment in reversed(hidden):
+                if await may_hold_records(self.history, segment, at, before):
+                    return True
+            return omits_older(nearby) and at.segment < nearby[0].number
+
+        return sorted([name for name, at in behind.items() if await has_unread(at)])
 
     async def refuse_overwrite_of_unread(self, before: DLSN) -> None:
         """Raise `UnsafeOperationError` if a subscriber has not read all the records that an overwrite replaces."""

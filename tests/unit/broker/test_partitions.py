@@ -477,6 +477,17 @@ async def test_a_takeover_loads_the_stream_once_for_reading_writing_and_truncati
 
 
 @simulated()
+async def test_delete_records_reaches_a_subscriber_at_the_end_of_a_batch(k):
+    await k.create()
+    for value in numbers(0, 3):
+        await k.send(value)
+    first = await k.ns.first("t/0")
+    await k.ns.subscriptions("t/0").commit("billing", first.position.next())
+    assert await delete_records(k, 2) == "POLICY_VIOLATION"
+    assert await delete_records(k, 1) == 1
+
+
+@simulated()
 async def test_refused_batches_cost_few_reads_of_the_settings_and_no_segment(k, monkeypatch):
     await k.ns.create("t")
     await k.send(b"first")

@@ -216,14 +216,15 @@ class SegmentCursor:
     async def count(self, start: DLSN, end: DLSN) -> int:
         """Count the visible records from `start` to before `end`."""
         if not self.segment.transactional or self.segment.cleaned is not None:
-            return await self._stored_between(start, end)
+            return await self.stored_between(start, end)
         frontier = await self.follow(self.frontier)
         low, high = await self.records_before(start), await self.records_before(end)
         high = high if frontier is None else min(high, frontier.records)
         bounds = (await self._visibility(self.segment, low, high)).bounds
         return max(high - low, 0) - sum(bounds[1::2]) + sum(bounds[::2])
 
-    async def _stored_between(self, start: DLSN, end: DLSN) -> int:
+    async def stored_between(self, start: DLSN, end: DLSN) -> int:
+        """Like `count`, including the records of aborted and open transactions."""
         return max(await self.stored_before(end) - await self.stored_before(start), 0) if start < end else 0
 
     # --- numbers and positions, which hidden records keep ---

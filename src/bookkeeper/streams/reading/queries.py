@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ...errors import IncorrectParameterError, NoSuchLedgerError
+from ...errors import BookKeeperError, IncorrectParameterError, NoSuchLedgerError
 from ..dlsn import DLSN
 from ..errors import StreamEmptyError
 from ..formats.segment import SegmentMetadata, Truncation
@@ -89,6 +89,20 @@ async def _range_ends(history: History, start: DLSN, until: DLSN) -> tuple[Seque
             if omitted >= 0 and not last[0].transactional:
                 return [*first, *last], omitted
     return await history.near(start, ALL), 0
+
+
+async def may_hold_records(history: History, segment: SegmentMetadata, start: DLSN, until: DLSN) -> bool:
+    """Return False only if a completed segment is known to retain no record from `start` to before `until`.
+
+    Positions alone do not tell, because the end of an entry or of a merged segment's member is not in the metadata.
+    """
+    first = max(start, segment.first)
+    if first >= min(until, segment.end):
+        return False
+    try:
+        return await history.cursor(segment).stored_between(first, min(until, segment.following)) > 0
+    except BookKeeperError:
+        return True
 
 
 async def start_of_last(history: History, count: int) -> DLSN | SequenceId:
