@@ -25,7 +25,14 @@ from bookkeeper.streams.formats.entry import encode_entry
 from bookkeeper.streams.formats.keyed import encode_keyed
 from bookkeeper.streams.formats.members import Member
 from bookkeeper.streams.formats.records import CONTROL, CONTROL_PAYLOAD, encode_record, encode_records
-from bookkeeper.streams.formats.segment import PRODUCER_STATE, TIME_CONFIRMED, SegmentMetadata, Survivors
+from bookkeeper.streams.formats.segment import (
+    LATEST_VERSION,
+    PRODUCER_STATE,
+    TIME_CONFIRMED,
+    WITH_BATCHES,
+    SegmentMetadata,
+    Survivors,
+)
 from bookkeeper.streams.formats.stored import StoredRecords
 from bookkeeper.streams.ledgers import DIGEST, MARK
 from bookkeeper.streams.publishing.drafts import UNSTAMPED
@@ -67,7 +74,7 @@ async def produce(cluster, name, batches):
             yield store_ledger(cluster, map(encode_entry, bodies), txids[0]), len(records), len(bodies) - 2, *times
             first_txid = txids[-1]  # a roll starts the next segment at once
 
-    await _attach(cluster, name, segments(), TIME_CONFIRMED | PRODUCER_STATE)
+    await _attach(cluster, name, segments(), TIME_CONFIRMED | PRODUCER_STATE, WITH_BATCHES)
 
 
 async def publish(cluster, name, times, *, one_segment=False):
@@ -131,12 +138,13 @@ def _segment(number, sequence_id, status, ledger_id, records, last_entry, first_
     )
 
 
-async def _attach(cluster, name, ledgers, status):
+async def _attach(cluster, name, ledgers, status, version=LATEST_VERSION):
     newest = [*(await (await segment_store(cluster.ns, name)).load()).segments[-1:]]
     number = newest[0].last_number if newest else 0
     sequence_id, segments = sum(each.sequence_id + each.records for each in newest), []
     for ledger in ledgers:
-        segments.append(_segment(number + len(segments) + 1, sequence_id, status, *ledger))
+        segment = _segment(number + len(segments) + 1, sequence_id, status, *ledger)
+        segments.append(replace(segment, version=version))
         sequence_id += segments[-1].records
     for some in _chunks(segments, ATTACHED_AT_ONCE):
         store = await segment_store(cluster.ns, name)

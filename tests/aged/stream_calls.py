@@ -167,7 +167,11 @@ NAMESPACE_ROWS = [
     call("watch", lambda ns, *_: first_of(ns.watch()), streams=CLUSTER),
     call("unbind", lambda ns, *_: ns.unbind(force=True), streams=CLUSTER),
     *(by_name(method) for method in ("exists", "policy", "codec", "schema", "first", "last", "seal")),
-    call("set_policy", lambda ns, name, _: ns.set_policy(StreamPolicy(retention=DECADE), name), streams=SINKS),
+    call(
+        "set_policy",
+        lambda ns, name, _: ns.set_policy(StreamPolicy(retention=DECADE), name, replace=True),
+        streams=SINKS,
+    ),
     call("update_policy", lambda ns, name, _: ns.update_policy(name, retention=DECADE), streams=SINKS),
     call("archives", lambda ns, *_: ns.archives(), streams=CLUSTER),
     call("add_archive", lambda ns, *_: ns.add_archive("/other"), streams=CLUSTER),
