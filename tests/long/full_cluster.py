@@ -4,6 +4,7 @@ Run it as `python -m tests.long.full_cluster DIRECTORY [MEGABYTES]`.
 """
 
 import asyncio
+import base64
 import contextlib
 import json
 import os
@@ -54,9 +55,16 @@ class User:
             producer.produce(topic, value, on_delivery=lambda error, _: errors.append(error))
         return not producer.flush(15) and not any(errors)
 
-    def is_full(self):
+    def is_refused(self):
         stored = self.produce("clicks", [os.urandom(100_000)] * 200)
-        return not stored and len(self.findings("partitions-failing")) and self.findings("disk-full")
+        return not stored and any("grows too fast" in each["what"] for each in self.findings("partitions-failing"))
+
+    def is_full(self):
+        """Write without a broker, which would leave the rest of the disks to smaller topics."""
+        lines = b"".join(base64.b64encode(os.urandom(75_000)) + b"\n" for _ in range(100))
+        append = [*COMMAND, "stream", "append", "bulk", "--create", "--uri", self.uri]
+        stored = subprocess.run(append, input=lines, capture_output=True).returncode == 0
+        return not stored and self.findings("disk-full")
 
     async def consume(self, group):
         """Read and commit all orders as a new group."""
@@ -86,7 +94,9 @@ async def main(root):
         user.run("topic create orders"), user.run("topic create clicks --partitions 3 --config retention.ms=10000")
         for partition in range(3):
             user.run(f"stream read clicks/{partition} --subscriber forgotten")
-        assert user.produce("orders", ORDERS)
+        assert user.produce("orders", ORDERS[:-1])
+        await until(user.is_refused, "the refusal of the fastest topic", seconds=600, interval=0)
+        assert user.produce("orders", ORDERS[-1:])
         await until(user.is_full, "full disks", seconds=600, interval=0)
         print("free MB:", [shutil.disk_usage(each.data).free >> 20 for each in volumes])
         await user.consume("on full disks")
