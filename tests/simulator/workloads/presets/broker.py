@@ -135,7 +135,8 @@ class BrokerWorkload(Preset):
         issued = await client.retry(partial(client.call, None, "InitProducerId", transactional_id=None))
         while True:
             batch = encode_batch([KafkaRecord(b"v")], (issued["producer_id"], 0, sequence))
-            result = await client.retry(partial(client.produce, EMPTIED, 0, batch))
+            produce = partial(client.produce, EMPTIED, 0, batch)
+            result = await client.retry(produce, attempts=1000)  # longer than `_fill_disks` waits
             if result["base_offset"] != sequence:
                 raise Violation(f"record {sequence} of an emptied topic is not stored exactly once: {result}")
             if not self.producing:
