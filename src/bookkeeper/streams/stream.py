@@ -412,7 +412,11 @@ class Stream:
                     return True
             return omits_older(nearby) and at.segment < nearby[0].number
 
-        return sorted([name for name, at in behind.items() if await has_unread(at)])
+        # A record that is unread at one position is unread at all earlier ones, which therefore need no reads.
+        for position in sorted(set(behind.values()), reverse=True):
+            if await has_unread(position):
+                return sorted(name for name, at in behind.items() if at <= position)
+        return []
 
     async def refuse_overwrite_of_unread(self, before: DLSN) -> None:
         """Raise `UnsafeOperationError` if a subscriber has not read all the records that an overwrite replaces."""
