@@ -50,7 +50,7 @@ def trust_names_in_shared_folders(patch):
 
 
 def create_missing_tables(patch):
-    patch.setattr(binding.Binding, "check", lambda *_: None)
+    patch.setattr(binding.Binding, "check", lambda self, found: setattr(self, "identity", found))
 
 
 def trust_commit_numbers(patch):
