@@ -71,7 +71,7 @@ def a_sweep_checks_its_ownership_only_at_its_start(monkeypatch):
 
 @mutation(script(scenarios.a_clone_with_other_disks_deletes_nothing_while_the_original_is_stopped, NEEDED))
 def any_site_may_own_the_bucket(monkeypatch):
-    monkeypatch.setattr(Owner, "_prove_site", returning(None))
+    monkeypatch.setattr(Owner, "_prove_site", returning({}))
 
 
 @mutation(script(scenarios.a_clone_with_other_disks_deletes_nothing_while_the_original_is_stopped, NEEDED))
