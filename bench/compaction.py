@@ -62,7 +62,7 @@ async def fill(namespace: Namespace, name: str, keys: int) -> Figures:
     for part in range(10):
         await write_segment(namespace, name, range(keys * part // 10, keys * (part + 1) // 10), bytes(8))
     await write_segment(namespace, name, range(0, keys, 100), bytes(8))
-    await namespace.set_policy(POLICY, name)
+    await namespace.set_policy(POLICY, name, encoded=True)
     return {}
 
 
