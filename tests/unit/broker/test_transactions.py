@@ -21,6 +21,7 @@ from tests.simulator.workloads.broker.transactional import TransactionalProducer
 from .rig import CLIENT, simulated
 from .test_acls import ON, grant_only, populate
 from .test_full_disks import fill
+from .test_partitions import delete_records
 
 pytestmark = pytest.mark.slow
 
@@ -346,6 +347,27 @@ async def test_nothing_deletes_undecided_records(k):
     await end(p, True)
     await asyncio.sleep(10)
     assert await k.offset(-2) == 1
+
+
+@pytest.mark.parametrize("done", range(4))
+@simulated()
+async def test_delete_records_stops_at_a_subscriber_among_aborted_records(k, done):
+    await k.create()
+    p = await producer(k)
+    for values in ("ab", "XY", "c", "Z", "de"):
+        await send(p, values)
+        await end(p, values.islower())
+    await k.restart()
+    async with k.ns.open_reader("t/0", tail=False) as reader:
+        records = [each async for each in reader]
+    last_read, unread = records[done], records[done + 1 :]
+    await k.ns.subscriptions("t/0").commit("billing", last_read.position.next())
+
+    reached = last_read.sequence_id + 1
+    assert await delete_records(k, reached + 1) == "POLICY_VIOLATION"  # even if that record is aborted
+    assert await delete_records(k, reached) == reached
+    async with k.ns.open_reader("t/0", subscriber="billing", tail=False) as reader:
+        assert [each.value async for each in reader] == [each.value for each in unread]
 
 
 @simulated(log_retention_check_interval_ms=1000, transactional_id_expiration_ms=30_000)
