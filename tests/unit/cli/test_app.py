@@ -25,6 +25,10 @@ PAGES = [ROOT / "README.md", *MANUAL]
 HEAVY = {"google.protobuf", "rocksdict", "kazoo", "uvloop"} | {
     f"bookkeeper.{name}" for name in ("bookie", "client", "config", "metadata", "protocol", "runtime")
 }
+OPTIONAL = [
+    *("botocore", "confluent_kafka", "deltalake", "grpclib", "gssapi", "kafka", "kazoo", "matplotlib", "numpy"),
+    *("obstore", "pandas", "prometheus_client", "pyarrow", "pyiceberg", "pyroaring", "pyspark", "pytest", "re2"),
+]
 
 
 @pytest.mark.parametrize("arguments", [["--help"], ["-h"], ["--version"], ["version"], []])
@@ -46,6 +50,22 @@ def test_help_and_version_import_neither_client_nor_bookie(arguments: list[str])
 def test_command_table_matches_each_commands_help(name: str) -> None:
     loaded = COMMANDS[name].load(name)
     assert loaded.help.split("\n\n")[0].replace("\n", " ") == COMMANDS[name].help
+
+
+def without_extras(statement: str) -> subprocess.CompletedProcess[str]:
+    program = f"import sys; sys.modules.update(dict.fromkeys({OPTIONAL})); {statement}"
+    return subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+
+
+def test_every_command_has_its_help_without_any_extra() -> None:
+    done = without_extras("from bookkeeper.cli.app import COMMANDS; [c.load(n) for n, c in COMMANDS.items()]")
+    assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_the_site_demo_names_the_extra_that_it_needs() -> None:
+    done = without_extras("from bookkeeper.cli.main import main; sys.argv = ['bookkeeper', 'demo-site']; main()")
+    assert done.returncode == 2
+    assert install_hint("broker") in " ".join(done.stderr.split())
 
 
 @pytest.mark.parametrize("moment", ["typer", "bookkeeper.cli.app", "bookkeeper.config", "bookkeeper.settings.startup"])

@@ -9,6 +9,7 @@
 from __future__ import annotations
 
 import asyncio
+import importlib.util
 import logging
 import shutil
 import subprocess
@@ -31,12 +32,6 @@ from ...version import install_hint
 from ..output import cli_errors, console, execute, print_table
 from .ledger import DemoFailure
 
-try:
-    import kafka
-except ImportError:
-    with cli_errors():
-        raise ConfigurationError(f"this demo needs the broker: {install_hint('broker')}") from None
-
 TOPICS = "debits", "credits"
 ABORTS_EVERY = 5
 WRITE_SECONDS = 3.0
@@ -46,6 +41,9 @@ PATIENCE_SECONDS = 120.0
 
 def demo_site() -> None:
     """Destroy a cluster during transactions, start a new one from its bucket, and check that none is torn."""
+    with cli_errors():
+        if importlib.util.find_spec("kafka") is None:
+            raise ConfigurationError(f"this demo needs the broker: {install_hint('broker')}")
     logging.getLogger("kafka").setLevel(logging.CRITICAL)  # it reports the destruction at length
     with tempfile.TemporaryDirectory(prefix="bookkeeper-demo-") as directory:
         execute(lambda runtime: _demo(runtime, Path(directory)))
@@ -86,14 +84,18 @@ class _Transfers(threading.Thread):
     """Runs numbered transactions until one fails."""
 
     def __init__(self, broker: str) -> None:
+        from kafka import KafkaProducer
+
         super().__init__(daemon=True)
         self.committed: dict[int, float] = {}
         """When each commit was acknowledged, in seconds since 1970."""
-        self._producer = kafka.KafkaProducer(bootstrap_servers=broker, transactional_id="transfers")
+        self._producer = KafkaProducer(bootstrap_servers=broker, transactional_id="transfers")
 
     def run(self) -> None:
+        from kafka.errors import KafkaError
+
         producer = self._producer
-        with suppress(kafka.errors.KafkaError):
+        with suppress(KafkaError):
             producer.init_transactions()
             for number in count(1):
                 producer.begin_transaction()
@@ -106,18 +108,22 @@ class _Transfers(threading.Thread):
                     producer.abort_transaction()
 
     def close(self) -> None:
-        with suppress(kafka.errors.KafkaTimeoutError):
+        from kafka.errors import KafkaTimeoutError
+
+        with suppress(KafkaTimeoutError):
             self._producer.close(timeout=0)
 
 
 def _consume(broker: str, topic: str) -> set[int]:
     """Return the transactions of which a consumer of committed records gets a record in this topic."""
-    partition = kafka.TopicPartition(topic, 0)
+    from kafka import KafkaConsumer, TopicPartition
+
+    partition = TopicPartition(topic, 0)
     deadline = time.monotonic() + PATIENCE_SECONDS
     found: set[int] = set()
-    with closing(kafka.KafkaConsumer(bootstrap_servers=broker)) as consumer:
+    with closing(KafkaConsumer(bootstrap_servers=broker)) as consumer:
         end = consumer.end_offsets([partition])[partition]
-    with closing(kafka.KafkaConsumer(bootstrap_servers=broker, isolation_level="read_committed")) as consumer:
+    with closing(KafkaConsumer(bootstrap_servers=broker, isolation_level="read_committed")) as consumer:
         consumer.assign([partition])
         consumer.seek(partition, 0)
         while consumer.position(partition) < end:
