@@ -11,6 +11,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 import pytest
+from packaging.requirements import Requirement
 
 from bookkeeper.testing import EmbeddedCluster
 from tests.support.pages import check_quick_start
@@ -76,10 +77,20 @@ class Environment:
         run(self.python, "-m", "pytest", *options, *paths, FULL_TESTS="0", SPARK_FULL="0")
 
 
-def lowest(dependencies, *extras):
-    """Pin the dependencies, and those of these extras, to their lowest declared versions."""
-    declared = [*dependencies, *(each for extra in extras for each in PROJECT["optional-dependencies"][extra])]
-    return [each.replace(">=", "==", 1) for each in declared if ">=" in each]
+def requirements_of(*extras):
+    """Yield the requirements of these extras, and of the extras that they include."""
+    for extra in extras:
+        for text in PROJECT["optional-dependencies"][extra]:
+            requirement = Requirement(text)
+            if requirement.name == PROJECT["name"]:
+                yield from requirements_of(*requirement.extras)
+            else:
+                yield text
+
+
+def lowest(requirements):
+    """Pin requirements to their lowest declared versions."""
+    return sorted({each.replace(">=", "==", 1) for each in requirements if ">=" in each})
 
 
 def newest_python():
@@ -159,7 +170,7 @@ def test_make_creates_an_environment_with_a_working_pip(tmp_path, installer):
 
 def test_lowest_declared_versions(wheel, tmp_path):
     environment = Environment(tmp_path)
-    pins = lowest(PROJECT["dependencies"], "zookeeper", "etcd", "arrow", "spark", "broker")
+    pins = lowest([*PROJECT["dependencies"], *requirements_of("etcd", "spark", "broker")])
     environment.install(f"{wheel}[broker,spark]", "confluent-kafka", *pins)
     environment.check_commands()
     environment.check_quick_start()
@@ -167,9 +178,10 @@ def test_lowest_declared_versions(wheel, tmp_path):
 
 
 def test_a_fresh_install_turns_json_into_a_table(wheel, tmp_path):
-    """The table formats' libraries have their lowest declared versions. That pandas needs NumPy 1."""
+    """The table formats' libraries have their lowest declared versions, whose NumPy the newest PyArrow refuses."""
     environment = Environment(tmp_path)
-    environment.install(f"{wheel}[delta,iceberg]", *lowest([], "delta-platform", "iceberg-platform"))
+    pins = lowest(requirements_of("delta-platform", "iceberg-platform"))
+    environment.install(f"{wheel}[delta,iceberg]", *(each for each in pins if not each.startswith("pyarrow")))
     command, source = environment.python.with_name("bookkeeper"), tmp_path / "orders.jsonl"
     source.write_text('{"id": 1}\n{"id": 2, "paid": true}\n')
     with EmbeddedCluster(3) as cluster:
