@@ -17,6 +17,7 @@ from bookkeeper.errors import BookKeeperError
 from bookkeeper.metadata.cluster_state.lost_entries import lost_entries
 from bookkeeper.metadata.stores.records.store import Table
 from tests.simulator.checkers.history import payload
+from tests.simulator.world.disk import SECTOR
 
 from .healing import close, closed_ledgers, healers, names_in
 from .scenario import BOOKIES, play, refused
@@ -141,6 +142,28 @@ def test_read_errors_are_given_up_only_for_all_disks_and_never_while_one_hangs(m
         assert "hangs" in await obstacles("/d0", "/d1")
 
     play(scenario, bookies=1, settings={"ledgerDirectories": "/d0,/d1"})
+
+
+def test_a_bookie_stops_reporting_damaged_entries_once_they_are_given_up():
+    async def scenario(s):
+        (writer,) = await closed_ledgers(s, 1, entries=40, ensemble=1, write=1, ack=1)
+        await s.cluster.stop_bookie("b1")
+        (log,) = (inode for path, inode in s.cluster.machine("b1").disk.names.items() if path.endswith(".log"))
+        log.bad.add(log.seen.index(payload(writer.id, 20)) // SECTOR)
+        assert await s.cluster.start_bookie("b1")
+        survivors = await readable(s, writer)
+        assert 0 < len(survivors) < 40
+        await asyncio.sleep(120)
+        assert "entries-damaged" in await problems(s)
+
+        loss = await s.on("o", (await operator(s, "b1:3181:/d0")).accept(writer.id))
+        assert (loss.obstacles, sorted([*loss.entries, *survivors])) == ((), [*range(40)])
+        for _ in range(2):  # each failed read reports the entries again
+            await asyncio.sleep(120)
+            assert "entries-damaged" not in await problems(s)
+            assert await readable(s, writer) == survivors
+
+    play(scenario, bookies=1, settings={"ledgerDirectories": "/d0"})
 
 
 def test_a_ledger_whose_bookies_returned_since_the_plan_keeps_its_writer():

@@ -2,8 +2,8 @@
 
 Damaged entries wait in a queue, which a background task works through in rounds. Each round opens a client and tries
 every entry once, with a growing pause between rounds that repair nothing. None starts while the bookie is read-only.
-An entry that keeps failing stays queued, because its other replicas may come back. Reads and the scrubber report
-entries, and `log_checks` finds their neighbours.
+An entry that keeps failing stays queued, because its other replicas may come back, until an operator accepts its loss.
+Reads and the scrubber report entries, and `log_checks` finds their neighbours.
 
 A report proves nothing, as the disk may only have stalled. An entry is replaced only if it still cannot be read.
 
@@ -22,6 +22,7 @@ from typing import NamedTuple
 from ...config import ServerConfiguration
 from ...errors import BookKeeperError, CorruptMetadata, FatalBookieError, NoSuchLedger
 from ...metadata.api import LedgerStore
+from ...metadata.cluster_state.lost_entries import lost_entries
 from ...metadata.cluster_state.tier_record import is_tiered
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...runtime import Runtime, TaskScope
@@ -178,8 +179,15 @@ class Repairer:
             for entry_id in entry_ids:
                 self._queue.done(ledger_id, entry_id)
             return
-        for start in range(0, len(entry_ids), FLUSH_ENTRIES):
-            together = entry_ids[start : start + FLUSH_ENTRIES]
+        given_up = lost_entries(metadata) or ()
+        wanted: list[int] = []
+        for entry_id in entry_ids:
+            if entry_id in given_up:
+                self._queue.done(ledger_id, entry_id)
+            else:
+                wanted.append(entry_id)
+        for start in range(0, len(wanted), FLUSH_ENTRIES):
+            together = wanted[start : start + FLUSH_ENTRIES]
             results: list[bool | BaseException] = []
             while len(results) < len(together) and self._context.may_write():
                 part = together[len(results) : len(results) + COPIES]

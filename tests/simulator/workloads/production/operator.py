@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from contextlib import aclosing, suppress
 
 from bookkeeper.autorecovery.manual import Recovery, ledgers_of, remove_cookie
 from bookkeeper.autorecovery.repair import repair_with
-from bookkeeper.autorecovery.unrecoverable import Unrecoverable
+from bookkeeper.autorecovery.unrecoverable import Loss, Unrecoverable
 from bookkeeper.bookie.host.disk_report import OTHER
 from bookkeeper.client.client import BookKeeper
 from bookkeeper.config import ServerConfiguration
@@ -178,8 +179,22 @@ class Operator:
                     if loss := await ledgers.accept(ledger_id):
                         former = self._maintenance.former_ids
                         self._gone.update(each for each in former if f"--gone {each}" in " ".join(loss.obstacles))
+                        await self._give_up_bad_sectors(loss)
             finally:
                 self._check_given_up(ledger_id, copies)
+
+    async def _give_up_bad_sectors(self, loss: Loss) -> None:
+        """Check the disks of the bookies that fail to read a ledger. If they are all in place and have bad sectors,
+        run the command again for this ledger, with the `--gone` that it offers."""
+        offered = re.findall(r"(\S+):\d+ fails to read entries: .* --gone (\S+)", "\n".join(loss.obstacles))
+        hopeless = [each for name, disks in offered if self._has_only_bad_sectors(name) for each in disks.split(",")]
+        if hopeless:
+            self._sim.world.note(OPERATOR, f"gives up {hopeless} for ledger {loss.ledger_id}")
+            await Unrecoverable(self._driver, self._bk, self._repair, [*self._gone, *hopeless]).accept(loss.ledger_id)
+
+    def _has_only_bad_sectors(self, name: str) -> bool:
+        disk = self._cluster.machine(name).disk
+        return not disk.failed and any(inode.bad for inode in disk.names.values())
 
     def _check_given_up(self, ledger_id: int, copies: dict[int, str]) -> None:
         metadata = self._sim.metadata.current(ledger_id)
