@@ -262,8 +262,9 @@ def _add_outages(rng: random.Random, run: Configuration) -> None:
 
 def _add_losses(rng: random.Random, run: Configuration, options: Options) -> None:
     """Add faults that destroy data, with the settings under which a bookie is meant to survive them."""
-    run.kinds += subset(rng, (data_loss.DELETE_FILE, data_loss.TRUNCATE_FILE, data_loss.LOSE_BOOKIE), 0.15)
-    if data_loss.LOSE_BOOKIE in run.kinds:  # the receipt of the namespace's first policy has the default three copies
+    ending_a_bookie = subset(rng, (data_loss.DELETE_FILE, data_loss.TRUNCATE_FILE, data_loss.LOSE_BOOKIE), 0.15)
+    run.kinds += ending_a_bookie
+    if ending_a_bookie:  # the receipt of the namespace's first policy has the default three copies
         run.spares = max(run.spares, 4 - run.quorums[0])
     if rng.random() < 0.3 or options.replacing:
         run.kinds += (data_loss.FORMAT, data_loss.FORMAT, data_loss.ROLL_BACK)
